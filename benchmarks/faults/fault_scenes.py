@@ -31,7 +31,7 @@ from lab.daemons.lab_swarm import (
     swarm_in_lab,
     transcribe,
 )
-from lab.network import Machine
+from lab.network import DISKS, Disk, Machine
 
 Ready = Callable[[Bench], None]
 CONTEXT_TOKENS = 2000
@@ -41,6 +41,7 @@ LOSSY_GROUP_AIM_S = 0.8 * LASTS_S
 """It is shorter than the fault, so a group that stands still until the loss ends misses it."""
 GROUP_ONLY = "spans = false"
 """For Granite, a group and a pipeline cost about the same."""
+SLOW_DISK = Disk(20, DISKS["sd"].latency_s)
 PIPELINE_AIM_S = 1.1
 NEXT_TURN_AIM_S = 1.5
 """For the first token of a cached conversation, after a device is gone."""
@@ -48,10 +49,15 @@ NEXT_TURN_AIM_S = 1.5
 
 @contextmanager
 def swarm(
-    folder: Path, model: str, budgets_mb: list[int], speed: float = 1.0, **options
+    folder: Path,
+    model: str,
+    budgets_mb: list[int],
+    speed: float = 1.0,
+    disk: Disk = DISKS["nvme"],
+    **options,
 ) -> Iterator[list[LabDevice]]:
     """Encrypted, dilated and fast-forwarded."""
-    options |= {"machines": [Machine(speed)] * len(budgets_mb), "key": driver.new_key()}
+    options |= {"machines": [Machine(speed, disk)] * len(budgets_mb), "key": driver.new_key()}
     with (
         swarm_in_lab(folder, budgets_mb, model=model, **options) as devices,
         devices[0].lab.fast_forward(),
@@ -205,6 +211,20 @@ def slow_group(folder: Path, model: str, left: str, share: float) -> Iterator[Ro
         folder, model, [budget_mb(share, model)] * 4, speed=0.3, swarm=GROUP_ONLY
     ) as devices:
         yield from devices_fail(Bench(devices), left, ready)
+
+
+def slow_disk(folder: Path, model: str) -> Iterator[Row]:
+    """Four ranks whose standbys read from a disk that is as slow for Granite as a microSD card is
+    for a model four times its size. A holder gets the longest grace period there."""
+    budgets = [budget_mb(0.37, model)] * 4
+    with swarm(folder, model, budgets, disk=SLOW_DISK, swarm=GROUP_ONLY) as devices:
+        bench = Bench(devices, tokens=60)
+        for fault, kind in ("rank killed", "kill"), ("rank cut off from all for 10 s", "isolate"):
+            bench.rest()
+            members = bench.asker.status()["node"]["members"]
+            reading_s = max(member["takeover_s"] for member in members)
+            aim_s = NOTICING_S + DISK_PASSES * reading_s
+            yield bench.disaster(fault, "disk", kind, last_rank(bench).name, aim_s=aim_s)
 
 
 def partition(folder: Path, model: str) -> Iterator[Row]:
@@ -419,6 +439,7 @@ SCENES = {
     "disk-links": disk_links,
     "step-replicas": partial(slow_group, left="replica", share=0.6),
     "step-disk": partial(slow_group, left="disk", share=0.37),
+    "slow-disk": slow_disk,
     "partition": partition,
     "asked": asked,
     "older-state": older_state,

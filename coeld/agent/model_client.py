@@ -25,6 +25,7 @@ from coeld.swarm.events import (
     EndRequests,
     EngineStarted,
     Event,
+    LateReported,
     LoadFailed,
     LoadProgress,
     LotsLoaded,
@@ -265,6 +266,8 @@ class ModelClient:
                 self.emit(MissesMeasured(exponent))
             case events.PruningChanged(state=state):
                 self.emit(PruningReported(state))
+            case events.LateChanged(nodes=nodes):
+                self.emit(LateReported(nodes))
             case events.RequestsCounted(counts=counts):
                 self.emit(Used(counts.requests, counts.prompt_tokens, counts.tokens))
             case _:

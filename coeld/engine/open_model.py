@@ -40,7 +40,7 @@ from coeld.ids import Lot, NodeId
 from coeld.settings.engine import Backend
 from coeld.sizing.facts import BATCH_TOKENS_MAX, TOKENIZER_PEAK_BYTES
 from coeld.sizing.kv_bits import KvBits, chosen_kv_bits
-from coeld.sizing.lot_sets import LotForm
+from coeld.sizing.lot_sets import LotForm, members
 from coeld.store.manifest import Manifest, requantized_experts
 from coeld.store.shape import attention_bytes, tensor_bytes
 from coeld.store.store import Store
@@ -192,6 +192,8 @@ class OpenModel:
         self.scheduler.router.follow(table)
         self.board.pin(table)
         self.copier.follow(table)
+        at_risk = table.layout.standby_lots(self.local.me, table.late) if table.layout else 0
+        self.offloader.expect_takeover(members(at_risk, self.demand.experts))
         if self.offloader.budget_bytes != table.budget_bytes:
             self.offloader.budget_bytes = table.budget_bytes
             self.measure_memory()

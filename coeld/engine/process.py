@@ -235,7 +235,7 @@ def _peer_calls(peers: Peers) -> dict[NodeId, PeerCalls]:
     for node, stats in dict(peers.stats).items():
         times_us = sorted(stats.rtt_us)
         median_us = times_us[len(times_us) // 2] if times_us else None
-        found[node] = PeerCalls(stats.calls, stats.failures, stats.late, median_us)
+        found[node] = PeerCalls(stats.calls, stats.failures, stats.late, median_us, stats.stalls)
     return found
 
 

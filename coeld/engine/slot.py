@@ -49,6 +49,7 @@ from coeld.wire.ipc.events import (
     BackendChanged,
     ContextChanged,
     GpuChanged,
+    LateChanged,
     OpenFailed,
     PeerCallFailed,
     PruningChanged,
@@ -231,11 +232,13 @@ class EngineSlot:
     def _read_model(self, manifest: Manifest) -> OpenModel:
         options, services = self._options, self._services
         introduction = Introduction(options.swarm, manifest.hash, options.node, services.trust)
+        peers = Peers(introduction, options.call_deadline_ms / 1000, services.paths)
+        peers.on_late = lambda nodes: self._send(LateChanged(self._index, nodes))
         with pausing(self._send):  # a vocabulary may be read
             return OpenModel(
                 manifest,
                 services.store,
-                peers=Peers(introduction, options.call_deadline_ms / 1000, services.paths),
+                peers=peers,
                 patience_s=options.patience_s,
                 kv_bits=options.kv_cache_bits,
                 lazy_text=tokenizer_can_wait(manifest, options),

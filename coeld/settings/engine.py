@@ -55,7 +55,8 @@ class EngineSettings(Struct, frozen=True):
     there is free memory for. The others are uploaded for each large batch."""
     call_deadline_ms: Annotated[int, Meta(ge=50, le=60_000)] = 1000
     """Milliseconds that another device may be silent before an answer continues without it. A
-    device that is still computing answers pings. A shorter time detects a dead device sooner."""
+    device that is still computing answers pings. A shorter time detects a dead device sooner. If
+    its standby must read from a slow disk, a device gets up to 2 s more while that begins."""
     kl_budget: Annotated[float, Meta(ge=0.0, le=1.0)] = 0.0
     """Accuracy that an answer may lose for a faster prefill: the mean KL divergence of its
     predictions, in nats per token. 0 = exact. Above 0, a prompt's tokens use fewer experts in later

@@ -151,6 +151,12 @@ class PruningReported(SlotEvent, frozen=True):
     state: PruningState
 
 
+class LateReported(SlotEvent, frozen=True):
+    """The engine is waiting for these devices, and they answer no pings."""
+
+    nodes: tuple[NodeId, ...]
+
+
 class ReleaseFound(SlotEvent, frozen=True):
     """A newer version of the open model is coming to this device's disk, or cannot."""
 

@@ -15,6 +15,7 @@ from coeld.swarm.events import (
     Effect,
     EndRequests,
     EngineStarted,
+    LateReported,
     LoadFailed,
     LoadProgress,
     LotsLoaded,
@@ -37,6 +38,7 @@ from coeld.swarm.perception.thresholds import RateMeter, moved
 from coeld.swarm.snapshot import Offer, Swarm, offer_for
 from coeld.swarm.summary import summary
 from coeld.swarm.update.disk import Wanted, wanted
+from coeld.swarm.update.grace import grace_periods_s, graces
 from coeld.swarm.update.holdings import Holdings
 from coeld.swarm.update.release import Rollout
 from coeld.swarm.update.switchover import Switchover
@@ -283,6 +285,8 @@ class Slot:
             failing=holdings.is_failing(now),
             generation=layout.generation if layout else old.generation,
         )
+        if layout and not swarm.late | swarm.suspects:  # reading ahead must not end the period
+            new = updated(new, graces=graces(swarm, layout, holdings))
         others_wait = (
             any(bid not in old.bids for bid in new.bids)
             or new.prepared not in ("", old.prepared)
@@ -333,6 +337,8 @@ class Slot:
                 self.advertise(updated(self.record, table=holding))
             case PruningReported(state) if self.placement:
                 self.advertise(updated(self.record, pruning=state), urgent=bool(state.schedules))
+            case LateReported(nodes) if self.placement:
+                self.advertise(updated(self.record, late=nodes))
             case Used():
                 self.rate_meter.count(event, now)
                 self._advertise_rates(now)
@@ -395,6 +401,8 @@ def _route_table(state: Placement, swarm: Swarm) -> RouteTable:
         ngram_parts,
         swarm.schedules,
         upcoming=state.switchover.next.primary if state.switchover.next else (),
+        grace_s=grace_periods_s(swarm),
+        late=swarm.late - state.switchover.failover.absent,
     )
 
 

@@ -70,6 +70,11 @@ class Swarm:
         return preferred(offer.model.pruning.schedules for offer in self.records.values())
 
     @cached_property
+    def late(self) -> frozenset[NodeId]:
+        """Return the devices that some engine is waiting for in vain."""
+        return frozenset(node for offer in self.records.values() for node in offer.model.late)
+
+    @cached_property
     def opening(self) -> bool:
         """Return whether a device is opening the model, or about to switch to this version."""
         here = Release(self.demand.version, self.demand.model)

@@ -47,7 +47,7 @@ from coeld.wire.demand import VERSION_MAX as VERSION_MAX
 from coeld.wire.demand import Release as Release
 from coeld.wire.pruning import NOT_MEASURED, PruningState
 
-VERSION: Final = 10
+VERSION: Final = 11
 """It also rises with the engines' protocol: a device that cannot compute must not win experts."""
 
 MESSAGE_BYTES_MAX: Final = 256 * 1024
@@ -178,6 +178,17 @@ class TableHolding(NamedTuple):
     """The disk has no room for another part."""
 
 
+GRACE_MS_MAX: Final = 2000
+"""With the default deadline, that makes 3 s, after which gossip suspects a silent device anyway."""
+
+
+class Grace(NamedTuple):
+    """Asks engines to wait longer for a silent holder; see coeld.swarm.update.grace."""
+
+    holder: Node
+    ms: Annotated[int, Meta(ge=1, le=GRACE_MS_MAX)]
+
+
 class ModelRecord(Struct, frozen=True, array_like=True):
     """Advertises the model in one slot of a device. The defaults describe an empty slot.
 
@@ -212,6 +223,10 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     table: TableHolding | None = None
     """It is None for a model without an n-gram table, and until the store has been checked."""
     pruning: PruningState = NOT_MEASURED
+    graces: Annotated[tuple[Grace, ...], Meta(max_length=LINKS_MAX)] = ()
+    """It is the standby of these holders, and has their experts on a slow disk."""
+    late: Annotated[tuple[Node, ...], Meta(max_length=LINKS_MAX)] = ()
+    """Its engine is waiting for these holders, and they answer no pings."""
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""
@@ -234,6 +249,8 @@ class ModelRecord(Struct, frozen=True, array_like=True):
             self.prepared,
             self.table,
             self.pruning.schedules,
+            self.graces,
+            self.late,
         )
 
 

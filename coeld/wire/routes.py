@@ -42,6 +42,10 @@ class RouteTable(Struct, frozen=True):
     """All devices are to use these pruning schedules, if any has some."""
     upcoming: Blocks = ()
     """These are the primary blocks of the layout that is being prepared."""
+    grace_s: Mapping[NodeId, float] = {}
+    """These holders may be silent for so long beyond the call deadline."""
+    late: frozenset[NodeId] = frozenset()
+    """Some engine gets no answer from these holders, so their standbys read ahead."""
 
     @property
     def requantized(self) -> tuple[int, ...]:

@@ -5,7 +5,9 @@ answers pings on a second connection meanwhile. A peer that cannot be reached di
 through a third device.
 
 Pings begin after PING_S of waiting. The peer has failed when it answers none for
-`engine.call_deadline_ms`, or is still not done after WAIT_S_MAX.
+`engine.call_deadline_ms`, or is still not done after WAIT_S_MAX. A peer whose standbys would have to
+read from disk gets a grace period beyond that deadline, in which they read ahead
+(coeld.swarm.update.grace).
 """
 
 import contextlib
@@ -37,6 +39,8 @@ PING_S: Final = 0.1
 """Pings begin after this much silence, and are this far apart."""
 DOUBT_S: Final = 0.1
 """When a ping or a connection has no answer for this long, the agent tests the path."""
+LATE_SHARE: Final = 0.4
+"""A peer is *late* while a ping has had no answer for this share of the deadline."""
 PING_IDLE_S: Final = 3.0
 """Pings end when nobody has waited for so long."""
 WAIT_S_MAX: Final = 300.0
@@ -58,6 +62,8 @@ class PeerStats:
     failures: int = 0
     late: int = 0
     """Counts the failures by silence."""
+    stalls: int = 0
+    """Counts the silences that outlasted the deadline, but ended within the grace period."""
     failing: bool = False
     """No pass has succeeded since the last failure. Only the first failure in a row is logged."""
     rtt_us: deque[int] = field(default_factory=lambda: deque(maxlen=RTT_SAMPLES))
@@ -197,11 +203,18 @@ class Peers:
         self.links: dict[NodeId, LinkSpeed] = {}
         self.on_failure: Callable[[NodeId, PeerError], None] = lambda _node, _error: None
         """Lets the agent suspect a device."""
+        self.on_late: Callable[[tuple[NodeId, ...]], None] = lambda _nodes: None
+        """It is called with all late peers that have a grace period, whenever those change."""
+        self._late: set[Hops] = set()
         self.silent_at_s: dict[NodeId, float] = {}
         """Records when a peer last missed the deadline, alone or together with others."""
         self._pongs = defaultdict[Hops, int](int)
         self._pinged_until_s: dict[Hops, float] = {}
         self._lock, self._closed = threading.Lock(), threading.Event()
+
+    def grace_s(self, node: NodeId) -> float:
+        """Return how long a peer may be silent beyond the deadline."""
+        return table.grace_s.get(node, 0.0) if (table := self.board.table) else 0.0
 
     def address(self, node: NodeId) -> Address:
         """Return where this device connects to a peer."""
@@ -226,7 +239,12 @@ class Peers:
                 if not peer.connected and (via := self._relay_for(peer.node, peers)):
                     peers[at] = opened.enter_context(self._connect_by((peer.node, via)))
                     peer.close()
-            if silent := self._await_hellos(peers, self.deadline_s - direct_s):
+            silent = self._await_hellos(peers, self.deadline_s - direct_s)
+            if silent and (grace_s := min(self.grace_s(peer.node) for peer in silent)):
+                for peer in silent:
+                    self.pongs(peer.hops)  # the pings report it as late
+                silent = self._await_hellos(silent, grace_s)
+            if silent:
                 raise PeerSlow("no connection before the deadline", silent[0].node)
             opened.pop_all()
         return peers
@@ -359,23 +377,38 @@ class Peers:
 
     def _pong(self, peer: Peer) -> bool:
         peer.ask(frames.PeerPing())
-        asked_s, doubted = time.monotonic(), False
+        asked_s, waited_s, doubted = time.monotonic(), 0.0, False
         while not (peer.replies or self._closed.is_set()):
-            waited_s = time.monotonic() - asked_s
-            if waited_s >= self.deadline_s:
-                break
+            waited_s, grace_s = time.monotonic() - asked_s, self.grace_s(peer.node)
+            if waited_s >= self.deadline_s + grace_s:
+                return False
+            if grace_s and waited_s >= LATE_SHARE * self.deadline_s:
+                with self._lock:
+                    self._set_late(self._late | {peer.hops})
             if waited_s >= DOUBT_S and not doubted:
                 self.paths.doubt(peer.via or peer.node)
                 doubted = True
             self.paths.check(peer.hops, peer.opened_s)
             poll([peer], POLL_S)
+        with self._lock:
+            self._set_late(self._late - {peer.hops})
+        if waited_s >= self.deadline_s:
+            self.stats[peer.node].stalls += 1
+            log.info("device %s answers again after %.1f s", peer.node, waited_s)
         return bool(peer.replies) and isinstance(peer.replies.popleft(), PeerReply)
 
     def _wants_pings(self, hops: Hops) -> bool:
         with self._lock:
             if self._closed.is_set() or time.monotonic() >= self._pinged_until_s[hops]:
                 del self._pinged_until_s[hops]
+                self._set_late(self._late - {hops})
             return hops in self._pinged_until_s
+
+    def _set_late(self, late: set[Hops]) -> None:
+        """The caller holds the lock, so that changes are reported in order."""
+        if late != self._late:
+            self._late = late
+            self.on_late(tuple(sorted({node for node, _via in late})))
 
 
 class Silence:
@@ -404,9 +437,15 @@ class Silence:
             pongs = self._peers.pongs(hops)
             if self._last_pongs.setdefault(hops, (pongs, 0))[0] != pongs:
                 self._last_pongs[hops] = pongs, polls
-        last_poll = polls - self._limit_s / POLL_S
-        if silent := [hops[0] for hops in self._watched if self._last_pongs[hops][1] <= last_poll]:
+        limits_s = {hops: self._limit_s + self._peers.grace_s(hops[0]) for hops in self._watched}
+        silent = {
+            hops[0]: limit_s
+            for hops, limit_s in limits_s.items()
+            if self._last_pongs[hops][1] <= polls - limit_s / POLL_S
+        }
+        if silent:
             self._peers.silent_at_s |= dict.fromkeys(silent, time.monotonic())
-            raise PeerSlow(f"it has been silent for {self._limit_s:g} s", silent[0])
+            node = next(iter(silent))
+            raise PeerSlow(f"it has been silent for {silent[node]:g} s", node)
         if polls * POLL_S >= WAIT_S_MAX:
             raise PeerSlow(f"it has not answered in {WAIT_S_MAX:g} s", awaited)

@@ -3,12 +3,13 @@
 While all fit, they are *resident*: at fixed addresses, and the kernels need no help. Otherwise they
 are *offloaded*, and the pool caches the most used. A background thread takes the device from one
 state to the other in small steps, while it answers. Requantized experts are always resident.
+The same thread reads the cold lots of a late device into the pool, ahead of a failover.
 """
 
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict
 from typing import Final
 
@@ -74,6 +75,8 @@ class Offloader:
         """Measures the memory, and calls `limit`."""
         self._measured_s = float("-inf")
         self._paged_s = float("-inf")
+        self._at_risk: frozenset[Lot] = frozenset()
+        """This device takes over these lots if a late device fails."""
         self.offloading = False
         """This is true while the experts exceed the memory."""
 
@@ -102,13 +105,20 @@ class Offloader:
         can. Raises LotsDamaged, OSError."""
         self._experts.load(lots, offloaded={*lots} - self.readers.unreadable)
 
+    def expect_takeover(self, lots: Iterable[Lot]) -> None:
+        """Read those of these lots that are cold into the pool's free room, until the next call."""
+        if (at_risk := frozenset(lots)) != self._at_risk:
+            self._at_risk, self._paged_s = at_risk, time.monotonic()
+            self.rebalance()
+
     def rebalance(self) -> None:
         """Start to move experts as needed, after a change of the lots, the budget or the memory."""
         self.readers.forget_recovered()
         self.offloading = self.budget_bytes > 0 and not self._fits()
         self.pool.trim(empty=not self._experts.held.offloaded and not self._pages_cold_lots)
         with self._mover_lock:
-            if self._mover is None and (self.offloading or self._experts.held.offloaded):
+            has_work = self.offloading or self._experts.held.offloaded or self._at_risk
+            if self._mover is None and has_work:
                 self._mover = threading.Thread(target=self._move, name="offload.move", daemon=True)
                 self._mover.start()
 
@@ -153,7 +163,8 @@ class Offloader:
 
     @property
     def _pages_cold_lots(self) -> bool:
-        return bool(self._experts.held.cold) and time.monotonic() - self._paged_s < COLD_IDLE_S
+        recently = bool(self._at_risk) or time.monotonic() - self._paged_s < COLD_IDLE_S
+        return bool(self._experts.held.cold) and recently
 
     def _expert_budget(self, more_lots: int = 0) -> int:
         """Count the budget as the auction does, so that what it deems to fit is resident."""
@@ -214,8 +225,11 @@ class Offloader:
         elif time.monotonic() - self.meter.missed_s < YIELD_S:
             self._closed.wait(YIELD_S)
             return not self.offloading
+        elif self.offloading:
+            return self._warm_up()
         else:
-            return self._warm_up() if self.offloading else self._make_resident()
+            self._read_at_risk()
+            return self._make_resident()
         return True
 
     def _hand_over(self, resident: Sequence[Lot]) -> None:
@@ -241,6 +255,17 @@ class Offloader:
         self.pool.discard(lots)
         self.pool.trim()
         return bool(lots)
+
+    def _read_at_risk(self) -> None:
+        """Read the first layers first: a replay uses those at once, and then reuses their room."""
+        pool, at_risk = self.pool, self._at_risk
+        absent = ~pool.present.reshape(len(pool.present), -1, self._manifest.shape.stripes)
+        for lot in sorted(at_risk & self._experts.held.cold):
+            if stripes := np.flatnonzero(absent[lot]).tolist():
+                fits = pool.bytes + self._experts.stored_bytes([lot]) <= pool.room()
+                if self._at_risk is not at_risk or not fits or not self._read_ahead(lot, stripes):
+                    return
+            self._refresh()
 
     def _warm_up(self) -> bool:
         """Fill the pool's free room with the parts that have the highest scores."""

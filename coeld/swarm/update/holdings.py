@@ -52,7 +52,7 @@ class Wish(NamedTuple):
     settled: bool = False
     """The model is served, and no other layout is being prepared."""
     cache_bytes: int = 0
-    """Standby lots leave so much of the room to the KV cache."""
+    """Standby lots leave so much of the room to the KV cache, and to reading ahead."""
 
 
 class Goal(NamedTuple):
@@ -107,6 +107,16 @@ class Holdings:
         loading = sum(lots for lots, form in self._loading if form >= LotForm.RESIDENT)
         cold = self._held[LotForm.COLD] & ~loading
         return self._demand.bytes_of(self._warm | loading, self.requantized) + self._carried(cold)
+
+    @property
+    def read_ahead_bytes(self) -> int:
+        """Return the memory into which standby experts can be read before their holder fails."""
+        wish, goal, size = self._wish, self.goal, self._demand.bytes_of
+        if wish.servable_bytes:  # the expert pool borrows what the KV cache does not use
+            taken = size(goal.warm, goal.requantized) + self._carried(goal.cold)
+        else:  # they displace other standby lots
+            taken = size(wish.needed, wish.requantized) + wish.cache_bytes
+        return max(0, wish.room_bytes - taken)
 
     @property
     def is_blocked(self) -> bool:

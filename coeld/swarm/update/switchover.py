@@ -15,6 +15,7 @@ from typing import NamedTuple
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import LotSet
 from coeld.swarm.snapshot import Swarm
+from coeld.swarm.update.grace import reserved_bytes
 from coeld.swarm.update.holdings import Wish
 from coeld.wire.layout import Layout, Standing
 
@@ -104,6 +105,7 @@ class Switchover:
         requantized = following.requantized_lots if following else layout.requantized_lots
         roomy = me in layout.holders and room_bytes >= swarm.demand.bytes_of(swarm.demand.all_lots)
         copies_all = me in layout.replicas or (roomy and not layout.requantized)
+        cache_bytes = dict(layout.cache_bytes).get(me, 0)
         return Wish(
             room_bytes,
             servable_bytes,
@@ -111,11 +113,11 @@ class Switchover:
             requantized=layout.requantized_lots,
             upcoming=upcoming | layout.standby_lots(me, self.failover.leaving),
             upcoming_requantized=requantized,
-            at_risk=layout.standby_lots(me, swarm.suspects),
+            at_risk=layout.standby_lots(me, swarm.suspects | swarm.late),
             standby=swarm.demand.all_lots if copies_all else layout.standby_lots(me),
             urgent=self._has_answered and not complete,
             settled=complete and following is None,
-            cache_bytes=dict(layout.cache_bytes).get(me, 0),
+            cache_bytes=max(cache_bytes, reserved_bytes(swarm, layout) if offloads else 0),
         )
 
     def _use(self, swarm: Swarm, layout: Layout) -> None:

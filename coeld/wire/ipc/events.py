@@ -103,6 +103,13 @@ class PruningChanged(_Event, frozen=True, tag="pruning"):
     state: PruningState
 
 
+class LateChanged(_Event, frozen=True, tag="late"):
+    """These are now the peers that have a grace period and answer no pings."""
+
+    slot: int
+    nodes: tuple[NodeId, ...]
+
+
 class BackendChanged(_Event, frozen=True, tag="backend"):
     slot: int
     status: BackendStatus
@@ -162,6 +169,7 @@ SlotReport = (
     | ExpertsFailed
     | MissRateMeasured
     | PruningChanged
+    | LateChanged
     | BackendChanged
     | GpuChanged
     | RequestsCounted

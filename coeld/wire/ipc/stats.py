@@ -19,6 +19,8 @@ class PeerCalls(Struct, frozen=True):
     failures: int
     late: int
     rtt_us_p50: float | int | None
+    stalls: int = 0
+    """Counts the silences beyond the call deadline that ended without a failover."""
 
 
 class Protection(Struct, frozen=True):
