@@ -5,8 +5,8 @@ answers pings on a second connection meanwhile. A peer that cannot be reached di
 through a third device.
 
 Pings begin after PING_S of waiting. The peer has failed when it answers none for
-`engine.call_deadline_ms`, or is still not done after WAIT_S_MAX. A peer whose standbys would have to
-read from disk gets a grace period beyond that deadline, in which they read ahead
+`engine.call_deadline_ms`, or is still not done after WAIT_S_MAX. A peer whose standbys must read
+from disk gets a grace period beyond that deadline, in which they read ahead
 (coeld.swarm.update.grace).
 """
 
