@@ -9,7 +9,14 @@ from coeld.agent.verdict import UNLOADED, other_versions
 from coeld.settings.network import joined_address
 from coeld.wire.ipc.gpu import FAILED_STATES, GpuStatus
 from coeld.wire.status import Check, DaemonStatus, EngineStatus
-from coeld.wire.status_host import HeatStatus, SensorsStatus
+from coeld.wire.status_host import (
+    REMEDIES,
+    TOO_HOT,
+    HeatStatus,
+    SensorsStatus,
+    Throttling,
+    throttle_causes,
+)
 from coeld.wire.status_network import OtherSwarm, PathStatus
 from coeld.wire.status_node import MemberStatus
 
@@ -116,18 +123,26 @@ def _heat(heat: HeatStatus) -> Iterator[Check]:
         parts.append(f"{heat.celsius} °C")
     if heat.limit_celsius:
         parts.append(f"slows down at {heat.limit_celsius}")
-    if heat.clock_full_mhz:
+    if heat.clock_mhz and heat.clock_full_mhz:
         parts.append(f"clock {heat.clock_mhz:,} of {heat.clock_full_mhz:,} MHz")
     parts += heat.complaints
     if heat.eased:
         parts.append("takes less work")
-    advice = ""
-    if "under-voltage" in heat.complaints:
-        advice = "The power supply is too weak: use the one made for this device."
-    elif heat.complaints:
-        advice = f"The CPU is throttled ({', '.join(heat.complaints)}): cool it better."
+    now = throttle_causes(heat.complaints)
     if parts:
-        yield Check("heat", ", ".join(parts), advice)
+        yield Check("heat", ", ".join(parts), " ".join(REMEDIES[cause] for cause in now))
+    for past in heat.throttled:
+        if past.cause not in now:
+            advice = f"{REMEDIES.get(past.cause, '')} Restarting coeld clears this report.".lstrip()
+            yield Check("throttled", _past_throttling(past, heat.peak_celsius), advice)
+
+
+def _past_throttling(past: Throttling, peak_celsius: int | None) -> str:
+    times = "once" if past.episodes == 1 else f"{past.episodes} times"
+    minutes = math.ceil(past.last_s_ago / 60)
+    ago = f"{max(1, minutes)} min" if minutes < 120 else f"{minutes // 60} h"
+    peak = f", up to {peak_celsius} °C" if past.cause == TOO_HOT and peak_celsius else ""
+    return f"{times} since coeld started ({past.cause}{peak}), last {ago} ago"
 
 
 def pause(status: DaemonStatus) -> Iterator[Check]:

@@ -23,6 +23,8 @@ RX_USECS: Final = 0x0E, 1
 """Gives the command ETHTOOL_GCOALESCE, and the index of this 32-bit field in its answer."""
 EEE_ACTIVE: Final = 0x44, 4
 """Gives the command ETHTOOL_GEEE, and the index of this 32-bit field in its answer."""
+SCATTER_GATHER: Final = 0x18, 1
+"""Gives the command ETHTOOL_GSG, and the index of this 32-bit field in its answer."""
 POWER_DISABLED_AT: Final = 21
 """`u.power.disabled` lies at this offset in struct iwreq."""
 RX_USECS_UNITS: Final = {"r8152": 1000}
@@ -43,6 +45,7 @@ class Adapter:
     power_save: bool = False
     driver: str = ""
     """Names the driver of a wired adapter, as `ethtool -i` does."""
+    scatter_gather: bool = False
 
 
 def connected_adapters(root: Path = ROOT) -> list[Adapter]:
@@ -59,7 +62,8 @@ def _adapter(folder: Path) -> Adapter:
     speed = max(0, number(folder / "speed"))
     driver = _ethtool(name, GET_DRIVER_INFO)[DRIVER_NAME].tobytes().partition(b"\0")[0].decode()
     coalesce_us = _field(name, *RX_USECS) // RX_USECS_UNITS.get(driver, 1)
-    return Adapter(name, False, speed, coalesce_us, _field(name, *EEE_ACTIVE) > 0, driver=driver)
+    eee, gathers = _field(name, *EEE_ACTIVE) > 0, _field(name, *SCATTER_GATHER) > 0
+    return Adapter(name, False, speed, coalesce_us, eee, driver=driver, scatter_gather=gathers)
 
 
 def _field(name: str, command: int, index: int) -> int:

@@ -1,13 +1,13 @@
 """Reads the processor's temperature, and how far its clock is throttled.
 
 The kernel's cooling and a governor's limits appear as cpufreq's `scaling_max_freq`, per policy.
-Where the hardware slows itself down, that file does not show it, and while it does the present
-clock is what it may run at: a Raspberry Pi's firmware says so in `get_throttled` (bits 0 to 3:
-under-voltage, clock capped, throttled, soft temperature limit; from 16 on the same, since boot) or,
-with newer kernels, in an alarm of the sensor `rpi_volt` (under-voltage alone); an x86 processor
-counts it in `thermal_throttle`. Sources: kernel.org, admin-guide/pm/cpufreq.rst,
-driver-api/thermal/sysfs-api.rst and hwmon/raspberrypi-hwmon.rst; raspberrypi.com, vcgencmd
-get_throttled.
+An x86 processor that slows itself down counts that in `thermal_throttle`, and its present clock is
+then what it may run at. A Raspberry Pi's firmware throttles without telling cpufreq, so its effect
+is estimated from the temperature and from the under-voltage alarm of the sensor `rpi_volt`. Kernels
+before 2025 also have `get_throttled` (bits 0 to 3: under-voltage, clock capped, throttled, soft
+temperature limit). Sources: kernel.org, admin-guide/pm/cpufreq.rst,
+driver-api/thermal/sysfs-api.rst and hwmon/raspberrypi-hwmon.rst; raspberrypi.com, frequency
+management and thermal control.
 """
 
 import re
@@ -17,18 +17,20 @@ from pathlib import Path
 from typing import Final
 
 from coeld.host.small_files import ROOT, matching, number, text
+from coeld.host.topology import CPU, little_cpus
+from coeld.wire.status_host import TOO_HOT, UNDER_VOLTAGE
 
-CPU: Final = "sys/devices/system/cpu"
 PI_THROTTLED: Final = "sys/devices/platform/soc*/soc*:firmware/get_throttled"
 """The folders' names hold an address from the Raspberry Pi 5 on."""
-PI_NAMES: Final = ("under-voltage", "clock capped", "throttled", "soft temperature limit")
+PI_NAMES: Final = (UNDER_VOLTAGE, "clock capped", "throttled", "soft temperature limit")
 """Names the flags by bit, from 0."""
 PI_LIMIT_CELSIUS: Final = 80
 """The Pi's firmware lowers the clock from this temperature on. The kernel has no trip point for
 it."""
-NEAR_DEGREES: Final = 5
-COOLED_DEGREES: Final = 15
-"""A device takes less work from NEAR_DEGREES below its limit, until it is COOLED_DEGREES below."""
+PI_HOTTEST_CELSIUS: Final = 85
+PI_HOTTEST_PACE: Final = 0.6
+"""The clock falls progressively until PI_HOTTEST_CELSIUS, to about this share of the full one."""
+PI_UNDER_VOLTAGE_PACE: Final = 0.5
 UNREAD: Final = -1 << 30
 SANE_MC: Final = (-50_000, 200_000)
 """Bounds a plausible reading in millidegrees, since unconnected sensors report arbitrary values."""
@@ -48,10 +50,12 @@ class Heat:
     limit_celsius: int | None
     """The kernel or firmware throttles from this temperature of that sensor on."""
     clock_mhz: int
-    """Gives the clock that is allowed now, as a mean over all cores."""
+    """Gives the clock that is allowed now, as a mean over the cores that compute."""
     clock_full_mhz: int
     complaints: tuple[str, ...]
     """Lists the reasons why the processor is throttled now."""
+    firmware_pace: float
+    """Estimates the share of the full clock that a Pi's firmware allows. It is 1 elsewhere."""
 
 
 class HeatSensor:
@@ -60,41 +64,45 @@ class HeatSensor:
     def __init__(self, root: Path = ROOT) -> None:
         self._root = root
         self._throttled = _throttle_count(root)
-        self._is_pi = text(root / "sys/firmware/devicetree/base/model").startswith("Raspberry Pi")
+        self._little = little_cpus(root)
+        model = text(root / "sys/firmware/devicetree/base/model")  # a container hides it
+        self._is_pi = model.startswith("Raspberry Pi") or bool(_pi_voltage_sensors(root))
 
     def read(self) -> Heat:
         before = self._throttled
         self._throttled = _throttle_count(self._root)
         complaints = pi_throttle_reasons(self._root)
-        if self._throttled > before:
-            complaints += ("too hot",)
         celsius, where, limit = _hottest(self._root)
+        allowed, full = self._mean_mhz("scaling_max_freq"), self._mean_mhz("cpuinfo_max_freq")
+        pace = PI_UNDER_VOLTAGE_PACE if UNDER_VOLTAGE in complaints else 1.0
         if self._is_pi:
             limit = min(limit or PI_LIMIT_CELSIUS, PI_LIMIT_CELSIUS)
-        slowed = bool(complaints)
-        allowed = allowed_mhz(self._root, slowed)
-        full = _mean_mhz(self._root, "cpuinfo_max_freq")
-        return Heat(celsius, where, limit, allowed, full, complaints)
+            pace = min(pace, _pi_pace(celsius or 0))
+        # Other machines may pass a limit without any effect, so their clock has to confirm it.
+        is_hot = bool(celsius and limit and celsius >= limit) and (self._is_pi or allowed < full)
+        has_throttled = self._throttled > before
+        if complaints or has_throttled:
+            allowed = min(allowed, self._mean_mhz("scaling_cur_freq"))
+        if is_hot or has_throttled:
+            complaints += (TOO_HOT,)
+        return Heat(celsius, where, limit, allowed, full, complaints, pace)
+
+    def _mean_mhz(self, file: str) -> int:
+        """Leaves out little cores, which coeld does not use, and cores that are switched off."""
+        total, cores = 0, 0
+        for policy in matching(self._root, f"{CPU}/cpufreq/policy*"):
+            cpus = {*map(int, re.findall(r"\d+", text(f"{policy}/related_cpus")))}
+            if khz := number(f"{policy}/{file}") or number(f"{policy}/cpuinfo_max_freq"):
+                count = len(cpus - self._little) if cpus else 1
+                total += khz * count
+                cores += count
+        return total // cores // 1000 if cores else 0
 
 
-def strained(heat: Heat, before: bool) -> bool:
-    """Returns whether heat or low voltage calls for less work, given whether it did `before`."""
-    if "under-voltage" in heat.complaints:
-        return True
-    if heat.celsius is None or heat.limit_celsius is None:
-        return False
-    return heat.celsius >= heat.limit_celsius - (COOLED_DEGREES if before else NEAR_DEGREES)
-
-
-def allowed_mhz(root: Path = ROOT, slowed: bool = False) -> int:
-    """Returns the clock that is allowed now, as a mean over all cores, or 0 if it is unknown.
-
-    `slowed` says that something other than the kernel's own limits holds the clock back.
-    """
-    limit = _mean_mhz(root, "scaling_max_freq")
-    if slowed or pi_throttle_reasons(root):
-        return min(limit, _mean_mhz(root, "scaling_cur_freq") or limit)
-    return limit
+def allowed_mhz(root: Path = ROOT) -> int:
+    """Returns the clock that the kernel and the firmware allow now, or 0 if it is unknown."""
+    heat = HeatSensor(root).read()
+    return min(heat.clock_mhz, round(heat.clock_full_mhz * heat.firmware_pace))
 
 
 def pi_throttle_reasons(root: Path = ROOT) -> tuple[str, ...]:
@@ -102,20 +110,19 @@ def pi_throttle_reasons(root: Path = ROOT) -> tuple[str, ...]:
     flags = 0
     for word in map(text, matching(root, PI_THROTTLED)):
         flags |= int(word, 16) if re.fullmatch("(0x)?[0-9a-fA-F]+", word) else 0
-    for sensor in matching(root, "sys/class/hwmon/hwmon*"):
-        if text(f"{sensor}/name") == "rpi_volt":
-            flags |= number(f"{sensor}/in0_lcrit_alarm") & 1
+    for sensor in _pi_voltage_sensors(root):
+        flags |= number(f"{sensor}/in0_lcrit_alarm") & 1
     return tuple(name for bit, name in enumerate(PI_NAMES) if flags >> bit & 1)
 
 
-def _mean_mhz(root: Path, file: str) -> int:
-    total, cores = 0, 0
-    for policy in matching(root, f"{CPU}/cpufreq/policy*"):
-        khz = number(f"{policy}/{file}") or number(f"{policy}/cpuinfo_max_freq")
-        count = len(text(f"{policy}/related_cpus").split()) or 1
-        total += khz * count
-        cores += count
-    return total // cores // 1000 if cores else 0
+def _pi_voltage_sensors(root: Path) -> list[str]:
+    sensors = matching(root, "sys/class/hwmon/hwmon*")
+    return [sensor for sensor in sensors if text(f"{sensor}/name") == "rpi_volt"]
+
+
+def _pi_pace(celsius: int) -> float:
+    progress = (celsius - PI_LIMIT_CELSIUS) / (PI_HOTTEST_CELSIUS - PI_LIMIT_CELSIUS)
+    return 1 - (1 - PI_HOTTEST_PACE) * min(1, max(0, progress))
 
 
 def _throttle_count(root: Path) -> int:

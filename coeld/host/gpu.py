@@ -87,7 +87,8 @@ def install_command() -> str:
     if "STATE_DIRECTORY" in os.environ or not is_own or not (has_pip or shutil.which("uv")):
         return "sudo coeld service install --gpu auto"
     if has_pip:
-        return shlex.join([sys.executable, "-m", "pip", "install", *PACKAGES])
+        pip = shlex.join([sys.executable, "-m", "pip", "install", *PACKAGES])
+        return f"PIP_EXTRA_INDEX_URL=' ' {pip}"  # see coeld.ui.service.rebuild.PIP_VARIABLES
     return shlex.join(["uv", "pip", "install", "--python", sys.executable, *PACKAGES])
 
 
@@ -99,8 +100,10 @@ def _completed(jetson: Gpu, nvml: Gpu) -> Gpu:
 
 
 def _import_nvml(root: Path) -> Any:
-    """Imports pynvml if a driver is loaded. Elsewhere it would waste memory."""
-    if (root / "proc/driver/nvidia/version").exists():
+    """Imports pynvml if a driver is loaded and its device file can be opened, which the service's
+    sandbox may forbid. Otherwise it would waste memory, and a Jetson's would print errors."""
+    device = root / ("dev/nvmap" if _jetson(root) else "dev/nvidiactl")
+    if (root / "proc/driver/nvidia/version").exists() and os.access(device, os.R_OK | os.W_OK):
         with contextlib.suppress(ImportError):
             return importlib.import_module("pynvml")
     return None

@@ -2,12 +2,13 @@
 
 The default memory budget is what the engine has or could still get, less a reserve. A configured
 budget applies as far as the memory exists. The speeds are those that the engine measured for its
-kernels. They are lowered in proportion while the clock is throttled, and halved shortly before heat
-would throttle it, so that the swarm gives this device less work. coeld.swarm.perception decides
-which changes are published.
+kernels. They are lowered in proportion while the clock is throttled, so that the swarm gives this
+device less work. coeld.swarm.perception decides which changes are published.
 """
 
+import logging
 import time
+from collections import Counter, deque
 from dataclasses import asdict
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -15,7 +16,7 @@ from typing import Final, NamedTuple
 import psutil
 
 from coeld.host.battery import read_battery, spares
-from coeld.host.clock import Heat, HeatSensor, strained
+from coeld.host.clock import Heat, HeatSensor
 from coeld.host.disk import blocked_for_service
 from coeld.host.gpu import GpuSensor
 from coeld.host.memory import RESERVE_BYTES, anonymous_bytes, default_budget_bytes, read_memory
@@ -24,20 +25,24 @@ from coeld.sizing.context import CACHE_SHARE
 from coeld.sizing.facts import GpuOffer, Resources
 from coeld.store.store import free_bytes
 from coeld.wire.status_host import (
+    REMEDIES,
     BatteryStatus,
     DiskStatus,
     Gpu,
     HeatStatus,
     MemoryStatus,
     SensorsStatus,
+    Throttling,
+    throttle_causes,
 )
 
 SMOOTHING: Final = 0.3
 """The newest sample has this weight in the exponential means of load and memory."""
-EASED_PACE: Final = 0.5
-EASED_SAMPLES: Final = 30
-"""The pace stays reduced for this many samples after the last sign of strain, since a weak power
-supply shows only under load."""
+RECENT_SAMPLES: Final = 30
+"""Throttling shows only under load, so an episode lasts until this many samples show none."""
+
+log = logging.getLogger(__name__)
+log.addHandler(logging.NullHandler())  # `coeld doctor` has no log, and prints the same advice
 
 
 class Speeds(NamedTuple):
@@ -54,6 +59,57 @@ class Speeds(NamedTuple):
 
 
 UNKNOWN: Final = Speeds()
+
+
+class HeatHistory:
+    """Remembers and logs the episodes of heat and under-voltage."""
+
+    def __init__(self) -> None:
+        self._recent: deque[Heat] = deque(maxlen=RECENT_SAMPLES)
+        self._episodes: Counter[str] = Counter()
+        self._last_at_s: dict[str, float] = {}
+        self._peak_celsius: int | None = None
+
+    def add(self, heat: Heat) -> None:
+        for cause in throttle_causes(heat.complaints):
+            if not any(cause in throttle_causes(each.complaints) for each in self._recent):
+                self._episodes[cause] += 1
+                at = "" if heat.celsius is None else f" at {heat.celsius} °C"
+                log.warning("this device is throttled%s (%s). %s", at, cause, REMEDIES[cause])
+            self._last_at_s[cause] = time.monotonic()
+        self._recent.append(heat)
+        if heat.celsius is not None:
+            self._peak_celsius = max(heat.celsius, self._peak_celsius or heat.celsius)
+
+    @property
+    def firmware_pace(self) -> float:
+        return min(heat.firmware_pace for heat in self._recent)
+
+    def pace(self, measured_mhz: int) -> float:
+        """Return the share of its speed at `measured_mhz` that the processor delivers."""
+        heat = self._recent[-1]
+        if not (measured_mhz and heat.clock_mhz and heat.clock_full_mhz):
+            return self.firmware_pace
+        allowed_mhz = min(heat.clock_mhz, heat.clock_full_mhz * self.firmware_pace)
+        return min(1.0, allowed_mhz / measured_mhz)
+
+    def status(self) -> HeatStatus:
+        heat, now = self._recent[-1], time.monotonic()
+        is_clock_hidden = heat.complaints and heat.clock_mhz == heat.clock_full_mhz
+        return HeatStatus(
+            celsius=heat.celsius,
+            where=heat.where,
+            limit_celsius=heat.limit_celsius,
+            clock_mhz=0 if is_clock_hidden else heat.clock_mhz,
+            clock_full_mhz=heat.clock_full_mhz,
+            complaints=heat.complaints,
+            eased=self.firmware_pace < 1 or bool(heat.complaints and not is_clock_hidden),
+            peak_celsius=self._peak_celsius,
+            throttled=[
+                Throttling(cause, episodes, round(now - self._last_at_s[cause]))
+                for cause, episodes in self._episodes.items()
+            ],
+        )
 
 
 class Sensors:
@@ -83,7 +139,7 @@ class Sensors:
         self._load_percent = psutil.cpu_percent()
         self._room_bytes = float(read_memory(root).available_bytes)
         self._sparing = False
-        self._eased_samples = 0
+        self._history = HeatHistory()
         self._shown: tuple[MemoryStatus, HeatStatus, BatteryStatus | None] | None = None
 
     def sample(
@@ -99,10 +155,8 @@ class Sensors:
         self._load_percent += SMOOTHING * (psutil.cpu_percent() - self._load_percent)
         self._sparing = spares(battery, self._battery_least_percent, self._sparing)
         kernel, row, cut_us, measured_mhz, gpu = speeds
-        pace = heat.clock_mhz / measured_mhz if 0 < heat.clock_mhz < measured_mhz else 1.0
-        eased = self._eases(heat)
-        if eased:
-            pace = min(pace, EASED_PACE)
+        self._history.add(heat)
+        pace = self._history.pace(measured_mhz)
         cache_bytes = self._cache_bytes or int(memory.total_bytes * CACHE_SHARE)
         fresh = Resources(
             memory_budget_bytes=self._budget(),
@@ -125,7 +179,7 @@ class Sensors:
         )
         self._shown = (
             MemoryStatus(**asdict(memory), budget_bytes=fresh.memory_budget_bytes),
-            HeatStatus(**asdict(heat), eased=eased),
+            self._history.status(),
             BatteryStatus(battery.percent, battery.discharging, self._sparing) if battery else None,
         )
         return fresh
@@ -138,11 +192,6 @@ class Sensors:
         store = self._store_dir
         disk = DiskStatus(free_bytes(store), self.disk_mb_per_s, blocked_for_service(store))
         return SensorsStatus(*self._shown, disk, list(self._gpus.read()))
-
-    def _eases(self, heat: Heat) -> bool:
-        again = strained(heat, before=self._eased_samples > 0)
-        self._eased_samples = EASED_SAMPLES if again else max(0, self._eased_samples - 1)
-        return self._eased_samples > 0
 
     def _budget(self) -> int:
         return int(

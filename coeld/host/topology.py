@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from coeld.host.cgroups import usable_cores
-from coeld.host.clock import CPU
 from coeld.host.small_files import ROOT, number, text
 
+CPU: Final = "sys/devices/system/cpu"
 LITTLE: Final = 0.55
 """A core is little below this share of the fastest one's capacity. An RK3588's A55 has 0.4 to
 0.52."""
@@ -50,9 +50,15 @@ def offline_cpus(root: Path = ROOT) -> list[int]:
     return sorted(_cpu_list(root / CPU / "present") - _cpu_list(root / CPU / "online"))
 
 
+def little_cpus(root: Path = ROOT) -> frozenset[int]:
+    """Return the machine's little cores, whatever this process's affinity is."""
+    cpus = {int(path.parent.name[3:]) for path in (root / CPU).glob("cpu[0-9]*/cpu_capacity")}
+    return frozenset(cpus - _without_little(cpus, root))
+
+
 def _without_little(cpus: set[int], root: Path) -> frozenset[int]:
     capacities = {cpu: number(root / CPU / f"cpu{cpu}/cpu_capacity") for cpu in cpus}
-    least = LITTLE * max(capacities.values())
+    least = LITTLE * max(capacities.values(), default=0)
     return frozenset(cpu for cpu in cpus if capacities[cpu] >= least)
 
 

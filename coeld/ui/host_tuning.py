@@ -11,10 +11,9 @@ from typing import Final
 
 from coeld.host.adapters import RX_USECS_UNITS, Adapter
 from coeld.host.child import without_secrets
-from coeld.host.clock import CPU
-from coeld.host.small_files import ROOT, text
-from coeld.host.topology import offline_cpus
-from coeld.wire.status import Check
+from coeld.host.small_files import ROOT, matching, text
+from coeld.host.topology import CPU, offline_cpus
+from coeld.wire.status import Check, DaemonStatus
 
 BANKLOW: Final = {"brcm,bcm2712": "1", "brcm,bcm2711": "3"}
 """Gives the best SDRAM_BANKLOW of the Pi 5 and Pi 4 families."""
@@ -28,16 +27,34 @@ STMMAC: Final = "st_gmac", "st_xgmac"
 STMMAC_US_MIN: Final = 33
 """This is the driver's minimum at 125 MHz, as on an RK3588."""
 STMMAC_US_MAX: Final = 100
-EEPROM_S: Final = 5.0
+COMMAND_S: Final = 5.0
+MEMORY_GOVERNOR: Final = "sys/class/devfreq/dmc/governor"
+SILENCES_MIN: Final = 3
+"""Fewer may be a reboot or a pulled cable."""
+KEEP_JOURNAL: Final = (
+    "sudo mkdir -p /etc/systemd/journald.conf.d && "
+    r"printf '[Journal]\nStorage=persistent\nSystemMaxUse=200M\n' | "
+    "sudo tee /etc/systemd/journald.conf.d/90-persistent.conf && "
+    "sudo systemctl restart systemd-journald && sudo journalctl --flush"
+)
 
 
 def suggestions(adapters: Sequence[Adapter], root: Path = ROOT) -> Iterator[Check]:
     """Wi-Fi counts only where no cable is connected."""
     yield from _offline_cores(root)
     yield from _governor(root)
+    yield from _memory_governor(root)
     yield from _sdram(root)
+    yield from _journal(root)
     for adapter in [each for each in adapters if not each.wireless] or adapters:
         yield from _link(adapter)
+
+
+def swarm_suggestions(adapters: Sequence[Adapter], status: DaemonStatus) -> Iterator[Check]:
+    """Yield what matters only to a device that works with others over a cable."""
+    if wired := [each for each in adapters if not each.wireless]:
+        yield from _retransmission(wired)
+        yield from _silences(wired, status)
 
 
 def _suggestion(found: str, command: str, source: str) -> Check:
@@ -81,6 +98,69 @@ def _governor(root: Path) -> Iterator[Check]:
         )
 
 
+def _memory_governor(root: Path) -> Iterator[Check]:
+    """Rockchip's kernels also scale the memory's clock."""
+    if (governor := text(root / MEMORY_GOVERNOR)) not in ("", "performance"):
+        yield _suggestion(
+            f"the memory governor is {governor}, which raises the memory's clock late",
+            f"echo performance | sudo tee /{MEMORY_GOVERNOR}",
+            "https://github.com/geerlingguy/sbc-reviews/issues/2",
+        )
+
+
+def _journal(root: Path) -> Iterator[Check]:
+    """journald removes its folder in /run, named after the machine's id, once it writes to disk."""
+    units = (root / folder / "systemd/system/coeld.service" for folder in ("etc", "usr/lib"))
+    if any(map(Path.exists, units)) and matching(root, f"run/log/journal/{'?' * 32}"):
+        yield _suggestion(
+            "the log is kept only in memory, so a power cut or reboot erases it",
+            KEEP_JOURNAL,
+            "man journald.conf",
+        )
+
+
+def _retransmission(wired: Sequence[Adapter]) -> Iterator[Check]:
+    from coeld.engine.distributed.sockets import can_resend_early  # it imports numpy
+
+    if can_resend_early():
+        return
+    names = "|".join(re.escape(each.name) for each in wired)
+    routes = re.findall(rf"(?m)^\S+ dev (?:{names}) .*scope link.*", _output("ip", "route"))
+    changes = [
+        f"sudo ip route change {route.strip()} rto_min 8ms"
+        for route in routes
+        if "rto_min" not in route
+    ]
+    if changes or not routes:
+        instead = f", or run after each boot: {' && '.join(changes)}" if changes else "."
+        yield _suggestion(
+            "this kernel resends a lost packet only after 200 ms, and the answer pauses that long",
+            f"Install Linux 6.15 or newer{instead}",
+            "https://docs.kernel.org/networking/ip-sysctl.html (tcp_rto_min_us)",
+        )
+
+
+def _silences(wired: Sequence[Adapter], status: DaemonStatus) -> Iterator[Check]:
+    """A stall at either end looks the same from here, and only this end's driver is known."""
+    peers = status.engine.peers
+    late = {
+        member.name: peers[member.node].late
+        for member in status.node.members
+        if member.status == "alive" and member.node in peers and peers[member.node].late
+    }
+    own = next((each for each in wired if each.driver == "macb" and each.scatter_gather), None)
+    suspects = [name for name, count in late.items() if own or count >= SILENCES_MIN]
+    if (silences := sum(late[name] for name in suspects)) >= SILENCES_MIN:
+        names = ", ".join(suspects)
+        yield _suggestion(
+            f"the connection to {names} fell silent {silences} times. The Pi 5's Ethernet driver, "
+            f"macb, can stall. Run this {'here, and ' if own else ''}on {names} if "
+            "`ethtool -i eth0` shows that driver there",
+            f"sudo ethtool -K {own.name if own else 'eth0'} sg off tso off",
+            "https://github.com/raspberrypi/linux/issues/7339",
+        )
+
+
 def _sdram(root: Path) -> Iterator[Check]:
     """Where the bank setting is in effect, the bootloader adds `numa=fake=` to `numa_policy=`.
     Without a kernel that has NUMA the same setting is slower than the old one."""
@@ -100,18 +180,19 @@ def _sdram(root: Path) -> Iterator[Check]:
 
 def _eeprom_banklow() -> str:
     """Returns the bootloader's SDRAM_BANKLOW, or "" if it is unset or unreadable."""
+    found = re.findall(r"^SDRAM_BANKLOW=(\S+)", _output("rpi-eeprom-config"), re.M)
+    return str(found[-1]) if found else ""
+
+
+def _output(*command: str) -> str:
+    """Returns what a program prints, or "" if it is missing or hangs."""
     try:
         done = subprocess.run(
-            ["rpi-eeprom-config"],
-            capture_output=True,
-            env=without_secrets(),
-            timeout=EEPROM_S,
-            check=False,
+            command, capture_output=True, env=without_secrets(), timeout=COMMAND_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    found = re.findall(r"^SDRAM_BANKLOW=(\S+)", done.stdout.decode(errors="replace"), re.M)
-    return str(found[-1]) if found else ""
+    return done.stdout.decode(errors="replace")
 
 
 def _better_coalescing_us(adapter: Adapter) -> int:

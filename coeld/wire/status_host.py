@@ -3,7 +3,22 @@
 The readings in coeld.host explain the fields that they share.
 """
 
+from typing import Final
+
 from msgspec import Struct
+
+UNDER_VOLTAGE: Final = "under-voltage"
+TOO_HOT: Final = "too hot"
+REMEDIES: Final = {
+    UNDER_VOLTAGE: "The power supply or its cable is too weak, which slows the device down and can "
+    "damage files: use the supply made for this device.",
+    TOO_HOT: "Heat throttles the CPU: add a fan, or let more air into the case.",
+}
+
+
+def throttle_causes(complaints: tuple[str, ...]) -> list[str]:
+    """Return keys of REMEDIES. A Pi's other flags mean heat, unless its voltage is low."""
+    return [cause for cause in REMEDIES if cause in complaints] or [TOO_HOT] * bool(complaints)
 
 
 class MemoryStatus(Struct, kw_only=True):
@@ -14,15 +29,27 @@ class MemoryStatus(Struct, kw_only=True):
     budget_bytes: int
 
 
+class Throttling(Struct, frozen=True):
+    """Describes how one cause has slowed this device down since the daemon started."""
+
+    cause: str
+    episodes: int
+    last_s_ago: int
+
+
 class HeatStatus(Struct, kw_only=True):
     celsius: int | None
     where: str
     limit_celsius: int | None
     clock_mhz: int
+    """It is 0 if unknown, as while a Pi's firmware throttles."""
     clock_full_mhz: int
     complaints: tuple[str, ...]
     eased: bool = False
     """The device offers a lower speed, because it is hot or short of power."""
+    peak_celsius: int | None = None
+    """Gives the highest temperature since the daemon started."""
+    throttled: list[Throttling] = []
 
 
 class BatteryStatus(Struct):

@@ -3,7 +3,7 @@
 The kernel waits 200 ms at least before it sends again what was not acknowledged, twice as long each
 further time, and a second before it repeats the first packet of a connection. Between devices that
 answer within a millisecond, one lost packet would cost a token a hundred times what it takes
-otherwise. So it waits RESEND_S only, where that can be set (Linux 6.16 and later; else a route's
+otherwise. So it waits RESEND_S only, where that can be set (Linux 6.15 and later; else a route's
 `rto_min` does the same), and not longer each time while little is under way; and a connection that
 is not made is begun anew after DIAL_S, then after twice as long each time.
 
@@ -100,6 +100,16 @@ def tune(sock: socket.socket, options: Iterable[tuple[int, int]]) -> None:
     for option, value in options:
         with contextlib.suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def can_resend_early() -> bool:
+    """Return whether the kernel lets a socket lower its retransmission timeout."""
+    try:
+        with socket.socket() as sock:
+            sock.setsockopt(socket.IPPROTO_TCP, TCP_RTO_MIN_US, int(RESEND_S * 1e6))
+    except OSError:
+        return False
+    return True
 
 
 def dial(address: tuple[str, int], trust: Trust | None = None) -> socket.socket:

@@ -47,7 +47,7 @@ from coeld.store.staging import remove_unfinished, unfinished
 from coeld.store.store import SERVICE_STATE, Store, size_text
 from coeld.trust import ciphers, swarm_key
 from coeld.ui.client import add_socket_options, socket_of
-from coeld.ui.host_tuning import suggestions
+from coeld.ui.host_tuning import suggestions, swarm_suggestions
 from coeld.ui.models.conflicts import conflict_checks
 from coeld.ui.render.overview import request_text
 from coeld.wire.status import Check
@@ -150,6 +150,8 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
         yield from _suggest_gpu(config, status.sensors)
     if is_alone(status):
         yield from _firewall(status.network.host or config.network.host)
+    else:
+        yield from swarm_suggestions(connected_adapters(), status)
 
 
 def _accept_links(socket: Path) -> Check:

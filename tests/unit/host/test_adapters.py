@@ -31,11 +31,14 @@ def test_the_answers_of_a_driver_are_read(tmp_path, monkeypatch, name, rx_usecs)
         words = (ctypes.c_uint32 * 8).from_address(struct.unpack_from("P", ifreq, 16)[0])
         coalesce, eee = [0x0E, rx_usecs, 0, 0, 0, 7, 0, 0], [0x44, 0, 0, 0, 1, 0, 0, 0]
         info = [0x03, *struct.unpack("7I", name.encode().ljust(28, b"\0"))]
-        words[:] = {coalesce[0]: coalesce, eee[0]: eee, info[0]: info}[words[0]]
+        gathers = [0x18, 1, 0, 0, 0, 0, 0, 0]
+        words[:] = {each[0]: each for each in (coalesce, eee, info, gathers)}[words[0]]
         return ifreq
 
     monkeypatch.setattr(fcntl, "ioctl", driver)
     assert connected_adapters(imitate(tmp_path, TREE)) == [
-        Adapter("absent0", mbit_per_s=100, coalesce_us=49, eee=True, driver=name),
+        Adapter(
+            "absent0", mbit_per_s=100, coalesce_us=49, eee=True, driver=name, scatter_gather=True
+        ),
         Adapter("absent2", wireless=True, power_save=True),
     ]

@@ -21,12 +21,12 @@ from coeld.agent.checks import machine
 from coeld.host.address import local_addresses
 from coeld.host.battery import Battery, read_battery, spares
 from coeld.host.cgroups import cpu_cores, memory_limit
-from coeld.host.clock import HeatSensor, allowed_mhz, strained
+from coeld.host.clock import HeatSensor, allowed_mhz
 from coeld.host.disk import read_mb_per_s
 from coeld.host.gpu import PACKAGES, GpuSensor, install_command
 from coeld.host.heap import resident_bytes
 from coeld.host.memory import anonymous_bytes, read_memory
-from coeld.host.sensors import EASED_SAMPLES, Sensors, Speeds, within
+from coeld.host.sensors import Sensors, Speeds, within
 from coeld.wire.status_host import Gpu
 from tests.harness.swarm_status import typed
 
@@ -203,7 +203,7 @@ def test_a_weak_power_supply_is_seen_on_every_pi(tmp_path: Path, files: dict[str
     assert HeatSensor(tmp_path).read().complaints == ("under-voltage",)
 
 
-def test_the_kernels_own_limit_is_a_mean_over_big_and_little_cores(tmp_path: Path) -> None:
+def test_the_kernels_own_limit_is_a_mean_over_the_cores(tmp_path: Path) -> None:
     for policy, cores, full, now in ((0, "0 1 2 3", 1800, 1800), (4, "4 5", 2400, 1200)):
         files = {"cpuinfo_max_freq": full * 1000, "scaling_max_freq": now * 1000}
         folder = f"{CPU}/cpufreq/policy{policy}"
@@ -409,25 +409,6 @@ def test_this_machine_is_sampled_also_for_whoever_asks_before_the_first_time() -
     assert to_builtins(one.status()).keys() == {"memory", "heat", "battery", "disk", "gpus"}
 
 
-def test_a_pi_offers_half_before_its_firmware_throttles_and_until_it_has_cooled(
-    tmp_path: Path,
-) -> None:
-    tree(tmp_path, PI | {"sys/firmware/devicetree/base/model": "Raspberry Pi 5 Model B Rev 1.0\0"})
-    sensors = Sensors(0, 0, tmp_path, tmp_path)
-
-    def offered(celsius: int, samples: int = 1) -> int:
-        tree(tmp_path, {"sys/class/thermal/thermal_zone0/temp": f"{celsius}000"})
-        found = [sensors.sample(Speeds(8000, 9000, 100, 2400)) for _ in range(samples)]
-        return found[-1].kernel_mb_per_s
-
-    assert [offered(74), offered(75), offered(70, EASED_SAMPLES)] == [8000, 4000, 4000]
-    assert sensors.status().heat.eased
-    assert [offered(60), offered(60, EASED_SAMPLES)] == [4000, 8000]
-    weak = {"name": "rpi_volt", "in0_lcrit_alarm": "1"}
-    tree(tmp_path / "sys/class/hwmon/hwmon1", weak)
-    assert offered(50) == 4000
-
-
 def thermal_zone(root: Path, name: str, celsius: int, passive: dict[int, str]) -> Path:
     """`passive`: the cooling device of each passive trip point, by degrees; "" for none."""
     zone = root / f"sys/class/thermal/thermal_zone{len([*root.glob('sys/class/thermal/*')])}"
@@ -453,10 +434,10 @@ def test_only_a_trip_point_that_throttles_is_a_limit(
 ) -> None:
     thermal_zone(tmp_path, "cpu-thermal", 66, passive)
     heat = HeatSensor(tmp_path).read()
-    assert (heat.limit_celsius, strained(heat, before=False)) == (limit, False)
+    assert (heat.limit_celsius, heat.complaints) == (limit, ())
 
 
-def test_a_hot_orin_with_powered_off_zones_takes_less_work(
+def test_an_orin_with_powered_off_zones_keeps_its_work_below_its_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     thermal_zone(tmp_path, "cpu-thermal", 95, {99: "cpufreq-cpu0", 70: "hot-surface-alert"})
@@ -470,7 +451,7 @@ def test_a_hot_orin_with_powered_off_zones_takes_less_work(
 
     monkeypatch.setattr(os, "read", fake_read)
     heat = sensors(tmp_path).status().heat
-    assert (heat.celsius, heat.limit_celsius, heat.eased) == (95, 99, True)
+    assert (heat.celsius, heat.limit_celsius, heat.eased) == (95, 99, False)
 
 
 @pytest.mark.parametrize("psi", [True, False])

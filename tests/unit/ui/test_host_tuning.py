@@ -1,15 +1,19 @@
 """The host settings that `coeld doctor` names, on imitated machines."""
 
 import json
+import re
+import socket
 from pathlib import Path
 
 import pytest
 
+from coeld.engine.distributed import sockets
 from coeld.host.adapters import Adapter
 from coeld.ui.cli import main
 from coeld.ui.commands.doctor import _swap
 from coeld.ui.host_tuning import suggestions
 from tests.fakes.cpus import imitate
+from tests.harness.swarm_status import member, typed
 
 POLICY = "sys/devices/system/cpu/cpufreq/policy0"
 PI_4, PI_5 = "raspberrypi,4-model-b\0brcm,bcm2711\0", "raspberrypi,5-model-b\0brcm,bcm2712\0"
@@ -129,3 +133,78 @@ def test_doctor_lists_suggestions_without_a_daemon(tmp_path, monkeypatch, capsys
     monkeypatch.setenv("COELD_STORE", str(tmp_path))
     main(["doctor", "--json", "--socket", str(tmp_path / "none")])
     assert "--set-eee end0" in json.loads(capsys.readouterr().out)[-1]["found"]
+
+
+@pytest.mark.parametrize(("governor", "named"), [("dmc_ondemand", True), ("performance", False)])
+def test_a_governor_that_lowers_the_memory_clock_is_named(tmp_path, governor, named) -> None:
+    imitate(tmp_path, {"sys/class/devfreq/dmc/governor": governor})
+    wanted = "echo performance | sudo tee /sys/class/devfreq/dmc/governor"
+    assert commands(tmp_path) == [wanted] * named
+
+
+@pytest.mark.parametrize(
+    ("unit", "journal", "named"),
+    [("etc", "run", True), ("usr/lib", "run", True), ("etc", "var", False), ("none", "run", False)],
+)
+def test_a_service_whose_log_is_only_in_memory_is_named(tmp_path, unit, journal, named) -> None:
+    files = (
+        f"{unit}/systemd/system/coeld.service",
+        f"{journal}/log/journal/{'a' * 32}/system.journal",
+    )
+    imitate(tmp_path, dict.fromkeys(files, ""))
+    assert ["Storage=persistent" in command for command in commands(tmp_path)] == [True] * named
+
+
+@pytest.fixture
+def doctor(tmp_path, monkeypatch, capsys):
+    """Return doctor's output on a device with this adapter, whose peers were late so often."""
+
+    def run(adapter: Adapter, *late: int, state: str = "alive") -> str:
+        others = [member(n, name=f"pi{n}", status=state) for n in range(2, len(late) + 2)]
+        peers = {one["node"]: {"late": count} for one, count in zip(others, late, strict=True)}
+        status = {
+            "node": {"me": member(1)["node"], "members": [member(1), *others]},
+            "engine": {"stats": {"peers": peers}},
+            "agent": {"state_dir": str(tmp_path), "store_dir": str(tmp_path / "store")},
+        }
+        monkeypatch.setattr("coeld.ui.commands.doctor.get_status", lambda *_: typed(status))
+        monkeypatch.setattr("coeld.ui.commands.doctor.connected_adapters", lambda: [adapter])
+        main(["doctor", "--socket", str(tmp_path / "none")])
+        return capsys.readouterr().out
+
+    return run
+
+
+def test_repeated_silences_point_to_the_offloads_of_macb(doctor) -> None:
+    macb = Adapter("end0", driver="macb", scatter_gather=True)
+    said = doctor(macb, 2, 0, 1)
+    assert "ok suggestion: the connection to pi2, pi4 fell silent 3 times" in said
+    assert "sudo ethtool -K end0 sg off tso off" in said
+    assert "sg off" not in doctor(macb, 1, 1)
+    assert "sg off" not in doctor(macb, 0, 9, state="dead")
+    assert "sg off" not in doctor(Adapter("end0", driver="macb"), 2, 1)
+    said = doctor(Adapter("eno1", driver="igc", scatter_gather=True), 2, 3)
+    assert "Run this on pi3 if" in said
+    assert "sudo ethtool -K eth0 sg off tso off" in said
+
+
+def test_a_kernel_that_resends_late_is_named_until_the_route_corrects_it(
+    doctor, tmp_path, monkeypatch
+) -> None:
+    route = "10.0.0.0/24 dev eth0 proto kernel scope link src 10.0.0.2 metric 100"
+    others = "default via 10.0.0.1 dev eth0\n10.1.0.0/24 dev wlan0 proto kernel scope link"
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    def suggested(option: int, routes: str, *late: int) -> list[str]:
+        monkeypatch.setattr(sockets, "TCP_RTO_MIN_US", option)
+        (tmp_path / "ip").write_text(f"#!/bin/sh\necho '{routes}'\n")
+        (tmp_path / "ip").chmod(0o755)
+        return re.findall("Install Linux 6.15 or newer(.*)", doctor(Adapter("eth0"), *late))
+
+    accepted, refused = socket.TCP_NODELAY, 9999
+    command = f", or run after each boot: sudo ip route change {route} rto_min 8ms"
+    assert suggested(refused, f"{others}\n{route} ", 0) == [command]
+    assert suggested(refused, "", 0) == ["."]
+    assert suggested(refused, f"{route} rto_min lock 8ms", 0) == []
+    assert suggested(refused, route) == [], "a device alone sends nothing"
+    assert suggested(accepted, route, 0) == []
