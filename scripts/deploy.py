@@ -25,7 +25,7 @@ from typing import Any, NoReturn
 ROOT = Path(__file__).resolve().parents[1]
 STEPS = Path(__file__).with_name("deploy_host.py").read_text("utf-8")
 RUN_STEP = "import json, sys; REQUEST = json.load(sys.stdin); exec(REQUEST['code'])"
-SSH_FAILED = 255
+SSH_FAILED, NOT_FOUND = 255, 127
 POLL_S = 1.0
 HEADER = "# Written by scripts/deploy. Settings for this machine alone belong in agent.env.\n"
 
@@ -37,7 +37,8 @@ class DeployError(Exception):
 class Host:
     """Runs the steps of deploy_host.py on one machine, as root."""
 
-    def __init__(self, name: str, python: str, sockets: str) -> None:
+    def __init__(self, name: str, python: str | None, sockets: str) -> None:
+        """Without `python`, the host finds its own."""
         self.name, self._python = name, python
         options = (
             *("ConnectTimeout=10", "ServerAliveInterval=10"),
@@ -57,6 +58,7 @@ class Host:
                     raise DeployError(f"{self.name}: sudo needs a password, and so a terminal.")
                 self._sudo = "sudo -k -S -p ''"
                 self._password = getpass.getpass(f"sudo password on {self.name}: ") + "\n"
+        self._python = self._python or self.step("find_python")
         self.before = self.step("inspect")
 
     def close(self) -> None:
@@ -65,13 +67,17 @@ class Host:
     def step(self, step: str, **arguments: Any) -> Any:
         """Files and tokens travel on standard input, where no other user can read them."""
         request = json.dumps({"code": STEPS, "step": step, "arguments": arguments})
-        command = f"{self._sudo} {shlex.join([self._python, '-I', '-c', RUN_STEP])}"
+        # Unlike sudo, env has an exit status of its own for a missing program.
+        words = "env", self._python or "python3", "-I", "-c", RUN_STEP
+        command = f"{self._sudo} {shlex.join(words)}"
         return json.loads(self._shell(command, self._password + request))
 
     def _shell(self, command: str, given: str = "") -> str:
         """Return the last line of the output: a login script may print others."""
         words = [*self._ssh, "--", self.name, command]
         done = subprocess.run(words, input=given, capture_output=True, text=True, errors="replace")
+        if done.returncode == NOT_FOUND and given and not self._python:
+            raise DeployError(f"{self.name}: it has no Python. Run there: sudo apt install python3")
         if done.returncode:
             what = " cannot be reached" if done.returncode == SSH_FAILED else ""
             raise DeployError(
@@ -178,7 +184,9 @@ def stage(hosts: Sequence[Host], options: argparse.Namespace) -> list[Host]:
     settings = HEADER + read_settings(options.config) if options.config else None
     deployed = (host.before["settings"] for host in hosts)
     shared = settings or next((text for text in deployed if text.startswith(HEADER)), "")
-    builders = {host.before["machine"]: host for host in reversed(hosts)}
+    # A wheel may not load with an older C library than the one that it was built with.
+    by_age = sorted(hosts, key=lambda host: version_order(host.before["glibc"]))
+    builders = {host.before["machine"]: host for host in reversed(by_age)}
     wheels = {machine: wheel_for(host, options) for machine, host in builders.items()}
     versions = {wheel["name"].split("-")[1] for wheel in wheels.values()}
     if len(versions) > 1:
@@ -312,7 +320,7 @@ def main() -> None:
         help="one for each kind of processor; default: build --commit on a host",
     )
     add("--yes", action="store_true", help="downgrade without asking")
-    add("--python", default="python3", metavar="PATH", help="on the hosts, 3.11 or newer")
+    add("--python", metavar="PATH", help="on all hosts, 3.11 or newer; default: each finds its own")
     add(
         "--timeout",
         type=float,

@@ -1,7 +1,8 @@
 """The steps of scripts/deploy that run on a host, as root and with the standard library alone.
 
 deploy.py sends this file with REQUEST, which names a step. The step prints its result as JSON, or
-exits with a message. Each can be repeated.
+exits with a message. Each can be repeated. `find_python` runs with the system's Python, which may
+be too old for coeld, and the others with the one that it has found.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ import importlib.util
 import json
 import os
 import platform
+import re
+import shlex
 import shutil
 import socket
 import subprocess
@@ -47,6 +50,19 @@ SOCKET = "/run/coeld/coeld.sock"
 LOCK = "coeld/constraints.txt"
 """Pins the dependencies, in a source tree and in its wheel. Early releases have none."""
 STATUS_S, ANSWER_S = 10, 60
+PIP_VARIABLES = {"PIP_EXTRA_INDEX_URL": " "}
+"""Makes pip use only its main index, as in coeld/ui/service/rebuild.py."""
+PYTHON_MINORS = range(11, 15)
+DESCRIBE_PYTHON = """
+import os, sys
+print(sys.version_info[1], os.path.realpath(sys._base_executable))
+"""
+GET_PYTHON = """\
+coeld needs Python 3.11 to 3.14, and none was found. Run these there, and repeat this command:
+  curl -fLo ~/micromamba {releases}/latest/download/micromamba-linux-{machine}
+  chmod +x ~/micromamba
+  ~/micromamba create -y -p ~/.coeld-python -c conda-forge python=3.12"""
+MICROMAMBA_RELEASES = "https://github.com/mamba-org/micromamba-releases/releases"
 CHECK_SETTINGS = """
 import sys
 from pathlib import Path
@@ -61,7 +77,10 @@ except ConfigError as exc:
 
 
 def run(*command: str | Path, given: str = "") -> str:
-    done = subprocess.run(command, input=given, capture_output=True, text=True, errors="replace")
+    env = {**os.environ, **PIP_VARIABLES}
+    done = subprocess.run(
+        command, input=given, env=env, capture_output=True, text=True, errors="replace"
+    )
     if done.returncode:
         lines = (done.stderr or done.stdout).strip().splitlines()
         sys.exit("\n  ".join(lines[-15:]) or f"{command[0]} exited with {done.returncode}.")
@@ -126,7 +145,8 @@ def apt_install(*packages: str) -> None:
 
 def new_environment(folder: Path) -> None:
     if importlib.util.find_spec("ensurepip") is None:
-        apt_install("python3-venv")
+        is_default = os.path.realpath(sys.executable) == os.path.realpath("/usr/bin/python3")
+        apt_install("python3-venv" if is_default else f"python3.{sys.version_info.minor}-venv")
     run(sys.executable, "-m", "venv", "--clear", folder)
 
 
@@ -157,14 +177,51 @@ def recent_log() -> str:
     return "\n  ".join(["", *lines])
 
 
+def require_supported_system() -> None:
+    if sys.maxsize < 2**32 or not Path("/run/systemd/system").is_dir():
+        sys.exit("coeld's service needs a 64-bit Linux with systemd.")
+
+
+def python_candidates() -> list[str]:
+    """List the installed service's Python, the system's, the manual's for JetPack 6, and others."""
+    launched = re.findall(r"(?m)^python=(.+)", text_of(LAUNCHER))
+    started = re.findall(r"(?m)^ExecStart=(.+)", text_of(UNITS / "coeld.service"))  # version 0.1.0
+    programs = (Path(shlex.split(line)[0]) for line in launched or started)
+    home = Path(os.path.expanduser(f"~{os.environ.get('SUDO_USER', '')}"))  # noqa: PTH111 - never raises
+    return [
+        *(str(program.with_name("python")) for program in programs),
+        "python3",
+        str(home / ".coeld-python/bin/python"),
+        *(f"python3.{minor}" for minor in reversed(PYTHON_MINORS)),
+    ]
+
+
 # The steps
+
+
+def find_python() -> str:
+    """Return the first suitable Python. For one in a virtual environment return its base, because
+    an upgrade removes the environment."""
+    for python in python_candidates():
+        try:
+            command = python, "-I", "-c", DESCRIBE_PYTHON
+            said = subprocess.check_output(
+                command, stderr=subprocess.DEVNULL, text=True, timeout=ANSWER_S
+            )
+            minor, path = said.strip().split(" ", 1)
+            if int(minor) in PYTHON_MINORS:
+                return path
+        except (OSError, ValueError, subprocess.SubprocessError):
+            continue
+    require_supported_system()
+    machine = "64" if platform.machine() == "x86_64" else platform.machine()
+    sys.exit(GET_PYTHON.format(releases=MICROMAMBA_RELEASES, machine=machine))
 
 
 def inspect() -> dict[str, Any]:
     if sys.version_info < (3, 11):  # noqa: UP036 - this is the check for it
-        sys.exit(f"Python {platform.python_version()} is too old. Name another with --python.")
-    if sys.maxsize < 2**32 or not Path("/run/systemd/system").is_dir():
-        sys.exit("coeld's service needs a 64-bit Linux with systemd.")
+        sys.exit(f"Python {platform.python_version()} is too old. Omit --python to search for one.")
+    require_supported_system()
     if Path("/usr/lib/systemd/system/coeld.service").exists():
         sys.exit("apt manages coeld here. To hand it over with its data: sudo apt remove coeld")
     found = device()
@@ -172,6 +229,7 @@ def inspect() -> dict[str, Any]:
         "version": found["version"] or installed_version(),
         "interrupted": EXPECTED.exists(),
         "machine": platform.machine(),
+        "glibc": platform.libc_ver()[1],
         "installed": (UNITS / "coeld.service").exists(),
         "settings": text_of(SETTINGS),
     }

@@ -9,6 +9,7 @@ import json
 import os
 import platform
 import re
+import shlex
 import subprocess
 import sys
 from abc import ABC, abstractmethod
@@ -46,6 +47,8 @@ class FolderHost(ABC):
         for folder in self.home, self.state, self.units, root / "run/systemd/system":
             folder.mkdir(parents=True)
         self.pip_commands: list[list[str]] = []
+        self.pythons: dict[str, str] = {}
+        """Maps each step to the Python that last had to run it."""
         self.after: dict[str, Callable[[], object]] = {}
         """Holds functions that run once, after the step of that name."""
         script = source / "scripts/deploy_host.py"
@@ -123,6 +126,7 @@ def deploy(hosts: Sequence[FolderHost], version: str, *options: str) -> tuple[bo
             if command == "id -u":
                 return "0"
             host, request = by_name[self.name], json.loads(given)
+            host.pythons[request["step"]] = shlex.split(command)[-4]
             try:
                 result = host.script[request["step"]](**request["arguments"])
                 host.after.pop(request["step"], lambda: None)()

@@ -20,9 +20,9 @@ MICROMAMBA = shutil.which("micromamba")
 WHY_NOT = impossible() or ("" if MICROMAMBA else "micromamba is not installed")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT or "never")]
 STEPS = (
-    "micromamba create -y -p ~/.coeld-python -c conda-forge python=3.12",
+    "~/micromamba create -y -p ~/.coeld-python -c conda-forge python=3.12",
     "~/.coeld-python/bin/python -m venv ~/.coeld"
-    " && ~/.coeld/bin/pip install -c coeld/constraints.txt .",
+    " && PIP_EXTRA_INDEX_URL=' ' ~/.coeld/bin/pip install -c coeld/constraints.txt .",
 )
 OFFLINE = "MAMBA_OFFLINE=true MAMBA_ROOT_PREFIX=/mamba PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels"
 INSTALL = "env", "SUDO_USER=anna", "/home/anna/.coeld/bin/coeld", "service", "install"
@@ -46,11 +46,11 @@ def machine(tmp_path_factory: pytest.TempPathFactory, tiny_gguf: Path) -> Iterat
     root = debian("bookworm", tmp_path_factory.mktemp("machine"), "gcc")
     download(root)
     shutil.copy(tiny_gguf, root / "tiny.gguf")
-    shutil.copy(MICROMAMBA, root / "usr/local/bin")
     subprocess.run(["git", "clone", "-q", "--no-hardlinks", ROOT, root / "checkout"], check=True)
     machine = Machine(root)
     machine.boot()
     machine.run("useradd", "--create-home", "anna")
+    shutil.copy(MICROMAMBA, root / "home/anna")
     machine.run("chown", "-R", "anna:", "/mamba", "/checkout")
     yield machine
     machine.stop()

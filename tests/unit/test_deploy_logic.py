@@ -4,9 +4,11 @@ import io
 import json
 import os
 import runpy
+import shutil
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 from zipfile import ZipFile
 
 import pytest
@@ -125,6 +127,76 @@ def test_hosts_install_the_versions_in_the_wheels_lock_file(boards) -> None:
     interrupt(boards, "3")
     words = boards[1].pip_commands[-1]
     assert Path(words[words.index("--constraint") + 1]).read_text() == "numpy==2.0.0"
+
+
+def python(path: Path, minor: int) -> str:
+    """Write a program that describes itself like this version of Python."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"#!/bin/sh\necho {minor} '{path}'\n")
+    path.chmod(0o755)
+    return str(path)
+
+
+@pytest.fixture
+def old_python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave only Python 3.10 on the PATH, as on JetPack 6."""
+    python(tmp_path / "bin/python3", 10)
+    for program in "tar", "gzip":
+        (tmp_path / "bin" / program).symlink_to(shutil.which(program))
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("SUDO_USER", raising=False)
+
+
+def test_each_host_uses_its_own_python_and_first_that_of_its_service(
+    boards, old_python, tmp_path
+) -> None:
+    manuals = python(tmp_path / ".coeld-python/bin/python", 12)
+    python(tmp_path / "bin/python3.13", 13)
+    environment = boards[0].home / "releases/2 a/bin/python"
+    environment.parent.mkdir(parents=True)
+    environment.symlink_to(sys.executable)
+    (boards[0].home / "coeld").write_text(f"#!/bin/sh\npython='{environment}'\n")
+    oldest = python(boards[1].root / "venv/bin/python", 11)
+    (boards[1].units / "coeld.service").write_text(f"ExecStart={oldest} -m coeld up")
+    assert deploy(boards, "3")[0]
+    wanted = [os.path.realpath(sys.executable), oldest, manuals]
+    assert [board.pythons["stage"] for board in boards] == wanted
+    assert deploy(boards, "3", "--python=/opt/python")[0]
+    assert {board.pythons["stage"] for board in boards} == {"/opt/python"}
+
+
+def test_a_host_without_a_suitable_python_gets_the_commands(boards, old_python, tmp_path) -> None:
+    python(tmp_path / "bin/python3.12", 15)
+    succeeded, said = deploy(boards[:1], "3")
+    assert not succeeded
+    assert said.startswith("pi1: coeld needs Python 3.11 to 3.14")
+    assert said.endswith("No service was changed.")
+    create = "~/micromamba create -y -p ~/.coeld-python -c conda-forge python=3.12"
+    assert create in said
+    assert create in (ROOT / "docs/installing.md").read_text()
+    found = python(tmp_path / "bin/python3.11", 11)
+    assert deploy(boards, "3")[0]
+    assert boards[0].pythons["stage"] == found
+
+
+def test_a_host_without_any_python_gets_the_command(tmp_path: Path) -> None:
+    """This `ssh` runs the command here, as root would, and with no Python on the PATH."""
+    programs = {"ssh": 'for last; do :; done; exec /bin/sh -c "$last"', "id": "echo 0"}
+    for name, text in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "env").symlink_to(shutil.which("env"))
+    command = sys.executable, ROOT / "scripts/deploy.py", "pi1"
+    done = subprocess.run(command, env={"PATH": str(tmp_path)}, capture_output=True, text=True)
+    assert done.stderr.startswith("pi1: it has no Python. Run there: sudo apt install python3")
+
+
+def test_the_host_with_the_oldest_c_library_provides_the_wheel(boards) -> None:
+    for board, glibc in zip(boards, ("2.41", "2.35", "2.36"), strict=True):
+        fake = {"libc_ver": lambda glibc=glibc: ("glibc", glibc), "machine": lambda: "other"}
+        board.script["platform"] = SimpleNamespace(**fake)
+    assert deploy(boards, "3")[1].startswith("pi2: no --wheel is named")
 
 
 def test_a_host_that_cannot_stage_stops_all_before_the_switch(boards) -> None:

@@ -10,7 +10,7 @@ from typing import Final
 
 from coeld.errors import StartError
 from coeld.host.child import without_secrets
-from coeld.ui.service.rebuild import PIP_INSTALL
+from coeld.ui.service.rebuild import PIP_INSTALL, PIP_VARIABLES
 
 PROVIDERS: Final = ("onnxruntime-ep-webgpu", "onnxruntime-gpu")
 
@@ -42,6 +42,6 @@ def _run_as_owner(*module: str) -> None:
         group=owner.pw_gid,
         extra_groups=[],
         cwd="/",
-        env=without_secrets() | {"HOME": owner.pw_dir},
+        env=without_secrets() | PIP_VARIABLES | {"HOME": owner.pw_dir},
         check=True,
     )

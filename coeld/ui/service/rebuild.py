@@ -20,6 +20,14 @@ PIP_INSTALL: Final = (
     *("--constraint", str(Path(__file__).parents[2] / "constraints.txt")),
 )
 """Installs the versions in this release's lock file."""
+PIP_VARIABLES: Final = {"PIP_EXTRA_INDEX_URL": " "}
+"""Makes pip use only its main index. Raspberry Pi OS adds piwheels, which has other builds and can
+stall. pip would ignore an empty value."""
+
+
+def pip_install(python: Path, *arguments: str) -> None:
+    command = [str(python), "-Im", *PIP_INSTALL, *arguments]
+    subprocess.run(command, env=os.environ | PIP_VARIABLES, check=True)
 
 
 def rebuild() -> Path:
@@ -40,7 +48,7 @@ def rebuild() -> Path:
     subprocess.run([sys.executable, "-m", "venv", "--clear", folder], check=True)
     for source in (package, metadata):
         shutil.copytree(source, folder / "lib" / python / "site-packages" / source.name)
-    subprocess.run([folder / "bin/python", "-Im", *PIP_INSTALL, *dependencies], check=True)
+    pip_install(folder / "bin/python", *dependencies)
     subprocess.run([folder / "bin/python", "-m", "compileall", "-qq", folder / "lib"], check=False)
     os.sync()
     (folder / "complete").touch()
@@ -50,6 +58,11 @@ def rebuild() -> Path:
 def main() -> None:
     if os.geteuid():
         raise SystemExit("coeld: this needs root: sudo coeld service install")
+    if sys.version_info < (3, 11):  # noqa: UP036 - the launcher runs this with the system's Python
+        raise SystemExit(
+            "coeld: its Python is gone or has changed, and the system's is too old to replace it. "
+            "Install coeld again: see JetPack 6 in docs/installing.md."
+        )
     os.umask(0o022)
     try:
         python = rebuild()
