@@ -142,11 +142,11 @@ def _retransmission(wired: Sequence[Adapter]) -> Iterator[Check]:
 
 def _silences(wired: Sequence[Adapter], status: DaemonStatus) -> Iterator[Check]:
     """A stall at either end looks the same from here, and only this end's driver is known."""
-    peers = status.engine.peers
+    counts = {node: calls.late + calls.stalls for node, calls in status.engine.peers.items()}
     late = {
-        member.name: peers[member.node].late
+        member.name: counts[member.node]
         for member in status.node.members
-        if member.status == "alive" and member.node in peers and peers[member.node].late
+        if member.status == "alive" and counts.get(member.node)
     }
     own = next((each for each in wired if each.driver == "macb" and each.scatter_gather), None)
     suspects = [name for name, count in late.items() if own or count >= SILENCES_MIN]

@@ -180,13 +180,8 @@ class TableHolding(NamedTuple):
 
 GRACE_MS_MAX: Final = 2000
 """With the default deadline, that makes 3 s, after which gossip suspects a silent device anyway."""
-
-
-class Grace(NamedTuple):
-    """Asks engines to wait longer for a silent holder; see coeld.swarm.update.grace."""
-
-    holder: Node
-    ms: Annotated[int, Meta(ge=1, le=GRACE_MS_MAX)]
+Grace = tuple[Node, Annotated[int, Meta(ge=1, le=GRACE_MS_MAX)]]
+"""Asks engines to wait so many ms longer for a silent holder; see coeld.swarm.update.grace."""
 
 
 class ModelRecord(Struct, frozen=True, array_like=True):

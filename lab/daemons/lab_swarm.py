@@ -30,7 +30,7 @@ from coeld.trust import swarm_key
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.ipc.kernels import Kernels
 from lab.daemons import driver
-from lab.daemons.driver import COELD, Device, UnixConnection
+from lab.daemons.driver import Device, UnixConnection
 from lab.daemons.mosquitto import MOSQUITTO
 from lab.network import PROFILES, Lab, Machine
 
@@ -113,7 +113,7 @@ class LabDevice(Device):
 
     def start(self) -> None:
         with (self.folder / "log.txt").open("ab") as log:
-            argv = [COELD, "up", "--config", self.folder / "agent.toml"]
+            argv = self.command("up", "--config", self.folder / "agent.toml")
             self.process = self.lab.start(self.name, argv, stdout=log, stderr=log)
 
     @property

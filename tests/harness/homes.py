@@ -36,11 +36,11 @@ ROUTER: Final = "192.168.1.1"
 PROMPT: Final = "Why is the sky blue?"
 
 
-def install_model(folder: Path) -> Store:
+def install_model(folder: Path, layers: int = 5, width: int = 2048) -> Store:
     """Makes a store with a model that writes varying letters and never stops by itself."""
     letters = np.array([[token.isascii() and token.isalpha()] for token in vocabulary()])
     head = np.random.default_rng(0).standard_normal((len(letters), HIDDEN), np.float32) * letters
-    sizes = {"layers": 5, "hidden": HIDDEN, "width": 2048}
+    sizes = {"layers": layers, "hidden": HIDDEN, "width": width}
     file = write_tiny_llama(folder / "tiny.gguf", extra_tensors={"output.weight": head}, **sizes)
     store = Store(folder / "store")
     import_file(store, file, MODEL)

@@ -32,7 +32,7 @@ def graces(swarm: Swarm, layout: Layout, holdings: Holdings) -> tuple[Grace, ...
         on_disk = layout.standby_lots(me.origin, [holder]) & ~holdings.goal.warm
         size = min(READING_SHARE * swarm.demand.bytes_of(on_disk), holdings.read_ahead_bytes)
         if ms := min(GRACE_MS_MAX, int(size / bytes_per_ms) // STEP_MS * STEP_MS):
-            found.append(Grace(holder, ms))
+            found.append((holder, ms))
     return tuple(found)
 
 

@@ -161,7 +161,8 @@ def doctor(tmp_path, monkeypatch, capsys):
 
     def run(adapter: Adapter, *late: int, state: str = "alive") -> str:
         others = [member(n, name=f"pi{n}", status=state) for n in range(2, len(late) + 2)]
-        peers = {one["node"]: {"late": count} for one, count in zip(others, late, strict=True)}
+        counts = [{"late": count // 2, "stalls": count - count // 2} for count in late]
+        peers = {one["node"]: each for one, each in zip(others, counts, strict=True)}
         status = {
             "node": {"me": member(1)["node"], "members": [member(1), *others]},
             "engine": {"stats": {"peers": peers}},
