@@ -121,6 +121,7 @@ def request_for(
         eos_tokens=_end_tokens(text, ask),
         kl_budget=kl_budget,
         cache_prompt=ask.cache_prompt,
+        tenant=ask.tenant,
         images=prompt.images,
     )
 

@@ -149,6 +149,8 @@ class Opening(NamedTuple):
     """This device gets copies of all pages: it answers alone if the standbys fail too."""
     shared_prefixes: tuple[SharedPrefixes, ...] = ()
     """Holds `Request.shared_prefixes` for each sequence."""
+    tenants: tuple[Natural, ...] = ()
+    """Holds `Request.tenant` for each sequence; if it is empty, all have tenant 0."""
 
 
 class FetchOrder(NamedTuple):

@@ -59,6 +59,8 @@ class Request:
     sampler: Sampler = field(default_factory=Sampler)
     cache_prompt: bool = False
     """If this is true, the request uses the prefix cache and adds to it."""
+    tenant: int = 0
+    """See GenerationRequest.tenant."""
     shared_prefixes: tuple[int, ...] = ()
     """Other prompts are likely to diverge from this one shortly before these positions."""
     eos_tokens: frozenset[int] = frozenset()

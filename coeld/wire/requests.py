@@ -131,6 +131,9 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     """Return the log probability of each token, and of this many alternatives."""
     seed: int | None = None
     cache_prompt: bool = True
+    tenant: int = 0
+    """This number stands for the request's API key, on every member; 0 means none. Tenants share
+    only whole pages of the prefix cache, and nothing else that is remembered of conversations."""
     kl_budget: float | None = None
     """The answer may lose this much by pruning and quantized transfers, in nats per token."""
     stream: bool = True

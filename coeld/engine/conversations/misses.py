@@ -19,21 +19,23 @@ log = logging.getLogger(__name__)
 
 
 class MissLog:
-    """Compares prompts with recent ones, to tell a changed prompt from a longer or evicted one."""
+    """Compares a prompt with its tenant's recent ones, to tell a changed prompt from a longer or
+    evicted one."""
 
     def __init__(self, text: ModelText) -> None:
         self._text = text
-        self._recent = deque[Sequence[int]](maxlen=RECENT_PROMPTS)
+        self._recent = deque[tuple[int, Sequence[int]]](maxlen=RECENT_PROMPTS)
 
-    def add(self, prompt: Sequence[int]) -> None:
+    def add(self, tenant: int, prompt: Sequence[int]) -> None:
         if len(prompt) > 2 * PAGE_TOKENS:  # any prompt would seem to continue a shorter one
-            self._recent.append(array("i", prompt))
+            self._recent.append((tenant, array("i", prompt)))
 
-    def check(self, prompt: Sequence[int], cached: int, messages: Messages) -> None:
+    def check(self, tenant: int, prompt: Sequence[int], cached: int, messages: Messages) -> None:
         """Log a long prefill, unless the prompt only continues a cached one."""
         if len(prompt) - cached <= SHORT_PROMPT_TOKENS:
             return
-        matches = [(common_prefix(prompt, earlier), len(earlier)) for earlier in self._recent]
+        own = (earlier for sender, earlier in self._recent if sender == tenant)
+        matches = [(common_prefix(prompt, earlier), len(earlier)) for earlier in own]
         same, length = max(matches, default=(0, len(prompt)))
         if same > cached + PAGE_TOKENS:
             cause = f"it matches a recent prompt, no longer cached, up to token {same}"

@@ -2,7 +2,7 @@
 
 That is the date which some templates print, and the model's own spelling of its tool calls. With
 another date or spelling, a conversation would leave the prefix cache at that token. Both are found
-by a hash of all messages up to their place, so only the same conversation gets them.
+by a hash of the tenant and all messages up to their place, so only the same conversation gets them.
 """
 
 import json
@@ -92,7 +92,7 @@ class Recall:
 def digests(ask: GenerationRequest, *more: Message) -> Iterator[str]:
     """Yield a hash of the conversation up to each message. It omits what may differ next time:
     reasoning, ids, the marks of images, surrounding space and the order of arguments."""
-    hashed = sha256()
+    hashed = sha256(str(ask.tenant or "").encode())
     for one in with_notes((*(ask.messages or ()), *more), ask.images):
         calls = [(call.name, call.arguments) for call in one.calls]
         hashed.update(json.dumps((one.role, one.content.strip(), calls), sort_keys=True).encode())

@@ -127,8 +127,8 @@ class TurnTracker:
 
     def _on_opened(self, turn: _Turn, cached: int) -> None:
         if not turn.ask.echo:
-            self._misses.check(turn.prompt, cached, turn.ask.messages or ())
-        self._misses.add(turn.prompt)
+            self._misses.check(turn.ask.tenant, turn.prompt, cached, turn.ask.messages or ())
+        self._misses.add(turn.ask.tenant, turn.prompt)
 
     def _on_done(self, turn: _Turn) -> None:
         ask, answer = turn.ask, turn.answer
@@ -164,6 +164,7 @@ class TurnTracker:
                     0,
                     self,
                     cache_prompt=True,
+                    tenant=turn.ask.tenant,
                     kl_budget=turn.kl_budget,
                     images=prompt.images,
                 )
@@ -182,7 +183,7 @@ class TurnTracker:
         return True
 
     def done(self, request: Request, reason: FinishReason) -> None:
-        self._misses.add(request.prompt)
+        self._misses.add(request.tenant, request.prompt)
         if self._prefetch is not None and self._prefetch[1] is request:
             self._prefetch[0].prefetched.append(request.prompt)
         self._prefetch = None

@@ -75,6 +75,7 @@ class Opener:
             self._kv.epoch,
             fallback=self._router.fallback(),
             shared_prefixes=tuple(each.shared_prefixes for each in numbers),
+            tenants=tuple(each.tenant for each in numbers),
         )
         found = pipeline.open(opening)
         return {

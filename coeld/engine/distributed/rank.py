@@ -10,6 +10,7 @@ import traceback
 import zlib
 from array import array
 from collections.abc import Collection, Sequence
+from functools import partial
 from itertools import chain, zip_longest
 from typing import NamedTuple
 
@@ -123,18 +124,20 @@ class Rank:
         kv, share = self._local.kv, self._share(opening)
         kv.advance(opening.epoch)
         self.seal()
-        for (number, keys), limit in zip_longest(opening.sequences, opening.limits):
+        sequences = zip_longest(opening.sequences, opening.limits, opening.tenants)
+        for (number, keys), limit, tenant in sequences:
             if -(-len(keys) // PAGE_TOKENS) * share.kv.bit_count() * OS_PAGE > kv.limit_bytes:
                 raise CacheFull(f"the KV cache is limited to {kv.limit_bytes / 1e6:.0f} MB")
             self._end_fetch(number)
-            self._use(table := kv.open(number, share, keys, self._guest, limit))
+            look_up = partial(kv.open, number, share, keys, self._guest, limit, tenant or 0)
+            self._use(table := look_up())
             cached_pages = table.length // PAGE_TOKENS
             if cached_pages < len(keys) // PAGE_TOKENS:
                 self._unfetched[number] = keys
             if cached_pages < len(keys[:limit]) // PAGE_TOKENS and kv.copies.bytes:
                 with contextlib.closing(Restorer(kv, table, keys[:limit])) as restorer:
                     if restorer.restore_local(cached_pages):
-                        self._use(kv.open(number, share, keys, self._guest, limit))
+                        self._use(look_up())
             self.tables[number].fallback = opening.fallback
         for (number, _keys), ends in zip(opening.sequences, opening.shared_prefixes, strict=False):
             kv.keep_resumable(self.tables[number], ends)

@@ -20,7 +20,7 @@ class Restorer:
         self._kv, self._keys, self._share = kv, keys, opened.share
         self.path = kv.copies.path_of(opened.share.format, keys)
         kv.copies.touch(self.path, time.monotonic())
-        self._table = kv.pin_pages(opened.number, opened.share, keys, opened.guest)
+        self._table = kv.pin_pages(opened, keys)
 
     def available(self) -> list[ShardSet]:
         """Return the shards of each page that are in this device's memory."""

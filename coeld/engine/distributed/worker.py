@@ -144,6 +144,8 @@ class Worker:
         numbers = [*(n for n in self._lengths if not opening.limits or n not in new), *new]
         if len(opening.limits) not in (0, len(new)):
             raise FrameError("limits of other sequences")
+        if len(opening.tenants) not in (0, len(new)):
+            raise FrameError("tenants of other sequences")
         self._kv_bits = self._kv_bits or opening.kv_bits
         if not len(numbers) == len({*numbers}) <= SEQUENCES_MAX:
             raise FrameError("too many sequences, or one twice")

@@ -111,11 +111,17 @@ class CheckpointCache(KVCache):
         release."""
 
     def open(
-        self, number: int, share: Share, keys: list[int], guest: bool, limit: int | None = None
+        self,
+        number: int,
+        share: Share,
+        keys: list[int],
+        guest: bool,
+        limit: int | None = None,
+        tenant: int = 0,
     ) -> BlockTable:
         with self._lock:  # first, so that nothing is pinned if it fails
             live = self._map(share.order, None, [])
-        table = super().open(number, share, keys, guest)
+        table = super().open(number, share, keys, guest, tenant=tenant)
         with self._lock:
             matched = table.length
             resumable = _resumable_window if share.format.window else _resumable

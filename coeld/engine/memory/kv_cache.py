@@ -13,6 +13,10 @@ Each device has its own tree, so ranks and stages report their longest prefix an
 takes the minimum. A token's key includes a tag. Exact requests share one, which requantized layers,
 the back end "onnxruntime" and a KL budget each change: such pages never serve an exact request.
 Uncached prompts get a private tag.
+
+A *tenant* stands for an API key. It finds another tenant's page only by all 64 keys, so neither the
+reuse nor the time or memory that it saves tells how much of a guess was right. Copies and files
+hold only full pages, and therefore need no tenant.
 """
 
 import errno
@@ -95,10 +99,16 @@ class KVCache:
         return self._page_bytes + self.copies.bytes
 
     def open(
-        self, number: int, share: Share, keys: list[int], guest: bool, limit: int | None = None
+        self,
+        number: int,
+        share: Share,
+        keys: list[int],
+        guest: bool,
+        limit: int | None = None,
+        tenant: int = 0,
     ) -> BlockTable:
         """Pin the longest cached prefix of `keys`, of at most `limit` tokens. Raises CacheFull."""
-        table = self._new_table(number, share, guest)
+        table = self._new_table(number, share, guest, tenant)
         table.prompt_pages, keys = len(keys) // PAGE_TOKENS, keys[:limit]
         while table.length == len(table.pages) * PAGE_TOKENS < len(keys):
             wanted = keys[table.length : table.length + PAGE_TOKENS]
@@ -171,14 +181,15 @@ class KVCache:
             self.copies.add(path[index], copy)
         return True
 
-    def pin_pages(self, number: int, share: Share, keys: list[int], guest: bool) -> BlockTable:
-        """Pin the full pages that have these keys, whatever their shards, for `restore`. Raises
-        CacheFull."""
+    def pin_pages(self, opened: BlockTable, keys: list[int]) -> BlockTable:
+        """Pin an open sequence's full pages in a second table, whatever their shards, for
+        `restore`. Raises CacheFull."""
         with self._lock:
-            table = self._new_table(number, share, guest)
+            table = self._new_table(opened.number, opened.share, opened.guest, opened.tenant)
             for stop in range(PAGE_TOKENS, len(keys) + 1, PAGE_TOKENS):
                 wanted = keys[stop - PAGE_TOKENS : stop]
-                if not (found := [page for page in table.last.children if page.keys == wanted]):
+                found = [page for page in _next_pages(table, wanted) if page.keys == wanted]
+                if not found:
                     break
                 self._pin(table, max(found, key=lambda page: page.prefix is not None))
         return table
@@ -257,11 +268,11 @@ class KVCache:
             tables = (table for table in self._tables if table.guest or not guests_only)
             return sum(page.bytes for page in {page for table in tables for page in table.pages})
 
-    def _new_table(self, number: int, share: Share, guest: bool) -> BlockTable:
+    def _new_table(self, number: int, share: Share, guest: bool, tenant: int) -> BlockTable:
         with self._lock:
             if share.format not in self._roots:
                 self._roots[share.format] = self._map(share.order, None, [])
-            table = BlockTable(number, share, self._roots[share.format], guest)
+            table = BlockTable(number, share, self._roots[share.format], guest, tenant)
             self._tables.add(table)
         return table
 
@@ -316,7 +327,7 @@ class KVCache:
 
     def _take_cached(self, table: BlockTable, keys: list[int]) -> bool:
         with self._lock:
-            found = [(page.usable(table.share, keys), page) for page in table.last.children]
+            found = [(page.usable(table.share, keys), page) for page in _next_pages(table, keys)]
             tokens, page = max(found, key=_preference, default=(0, None))
             if page is None or not tokens:
                 return False
@@ -328,7 +339,7 @@ class KVCache:
     def _page_for(self, table: BlockTable, offset: int, keys: list[int]) -> Page:
         """Return the table's last page, once that has these keys from `offset` on."""
         if offset == 0:
-            found = (page for page in table.last.children if _agree(page.keys, keys))
+            found = (page for page in _next_pages(table, keys) if _agree(page.keys, keys))
             page = next(found, None) or self._new_page(
                 table, table.share.order, table.last, keys[:1]
             )
@@ -366,7 +377,7 @@ class KVCache:
         self, table: BlockTable, order: ShardOrder, parent: Page, keys: list[int]
     ) -> Page:
         page = self._map(order, parent, keys)
-        page.creator = table.number
+        page.creator, page.tenants = table.number, {table.tenant}
         parent.children.append(page)
         return page
 
@@ -423,6 +434,18 @@ class KVCache:
         page.parent.children.remove(page)
         page.unseal()
         self._page_bytes -= page.bytes
+
+
+def _next_pages(table: BlockTable, keys: list[int]) -> list[Page]:
+    """Return the pages that the table's tenant may use after its last one. It first gains the full
+    pages that have exactly these keys, unless it has one: its later pages follow that one."""
+    children = table.last.children
+    same = [page for page in children if page.keys == keys] if len(keys) == PAGE_TOKENS else []
+    if not any(table.tenant in page.tenants for page in same):
+        for page in same:
+            page.tenants.add(table.tenant)
+            page.creator = -1  # its keys must not change any more
+    return [page for page in children if table.tenant in page.tenants]
 
 
 def _preference(found: tuple[int, Page]) -> tuple[int, bool, int]:

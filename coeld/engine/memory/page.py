@@ -78,6 +78,8 @@ class Page:
         self.children: list[Page] = []
         self.users: list[int] = []
         """These sequences pin it."""
+        self.tenants: set[int] = set()
+        """Each of these has sent all its keys, and may match any beginning of them."""
         self.creator = -1
         """Only this sequence may shorten it: the one that made it, until another looks it up."""
         self.mapping = sparse(fmt.bytes)
@@ -129,8 +131,9 @@ class Page:
 class BlockTable:
     """Lists the pages of one sequence on one rank."""
 
-    def __init__(self, number: int, share: Share, root: Page, guest: bool) -> None:
+    def __init__(self, number: int, share: Share, root: Page, guest: bool, tenant: int) -> None:
         self.number, self.share, self.root, self.guest = number, share, root, guest
+        self.tenant = tenant
         self.pages: list[Page] = []
         self.addresses: NDArray[np.int64] = np.zeros(0, np.int64)
         self.length = 0

@@ -189,6 +189,7 @@ def test_a_spelling_serves_only_the_same_call_in_the_same_conversation(text_of) 
         (with_result(ASKING, "eggs"), False),
         (with_result(replace(ASKING, messages=ASKING.messages[1:]), "milk"), False),
         (with_result(replace(ASKING, cache_prompt=False), "milk"), False),
+        (with_result(replace(ASKING, tenant=1), "milk"), False),
     ):
         server.answer(ask)
         assert ('{ "name"' in server.source) == is_spelled
@@ -209,6 +210,15 @@ def test_a_new_or_very_old_conversation_gets_the_current_date(text_of, clock) ->
         server.answer(ask)
         dates.append(server.source.partition(".")[0])
     assert dates[0] == dates[1] != dates[2] != dates[3]
+
+
+def test_a_date_serves_only_the_tenant_that_began_the_conversation(text_of, clock) -> None:
+    server, dates = ScriptedServer(text_of("preserving")), []
+    for contents, tenant in ("su", 1), ("suau", 2), ("suau", 1):
+        server.answer(chat(*contents, tenant=tenant))
+        dates.append(server.source.partition(".")[0])
+        clock.now_s += DAY_S
+    assert dates[0] == dates[2] != dates[1]
 
 
 @pytest.mark.parametrize("damaged", [False, True])
@@ -254,6 +264,13 @@ def test_an_interrupted_prefetch_resumes_unless_its_conversation_has_moved_on(te
     assert server.idle() == 0
 
 
+def test_a_prefetch_has_the_tenant_and_the_budget_of_its_conversation(text_of) -> None:
+    server = ScriptedServer(text_of("rewriting"))
+    server.answer(chat("s", "u", tenant=7, kl_budget=0.05), passage("a"))
+    prefetch = server.tracker.next_prefetch(CONTEXT)
+    assert (prefetch.tenant, prefetch.kl_budget) == (7, 0.05)
+
+
 def test_checkpoints_are_requested_after_the_tools_and_the_system_prompt(text_of) -> None:
     server = ScriptedServer(text := text_of("preserving"), has_state=True)
     server.answer(ASKING)
@@ -281,6 +298,8 @@ def test_a_miss_is_logged_with_its_token_and_message_but_no_text(text_of, caplog
     assert "before message 1 of 2 (system)" in logged(system, long, tools=ASKING.tools)
     del server.cache[1:]
     assert "no longer cached" in logged(system, f"On Tuesday {long}")
+    del server.cache[1:]
+    assert "no longer cached" not in logged(system, f"On Tuesday {long}", tenant=1)
 
 
 def test_a_listed_tool_that_is_not_allowed_cannot_be_called(family) -> None:

@@ -48,6 +48,7 @@ def forward(*segments, hidden=None, **batch) -> Forward:
         ([*OPENED, OPENED[1]], "one twice"),
         ([OPENED[0], Open(Opening([(n, []) for n in range(65)]))], "too many"),
         ([OPENED[0], Open(Opening([(1, [])], 4))], "of 4 bits"),
+        ([OPENED[0], Open(Opening([(1, [])], tenants=(1, 2)))], "tenants of other"),
         ([*OPENED, Open(Opening([(3, [])], 8))], "of 8 bits"),
         ([*OPENED, forward((3, 0, [5], 1))], "an invalid segment"),
         ([*OPENED, forward((1, 1, [5], 1))], "an invalid segment"),
