@@ -25,6 +25,7 @@ from coeld.agent.api.exchange import Exchange
 from coeld.agent.api.openai.attachments import ATTACHMENTS_MAX
 from coeld.agent.api.openai.request import ParsedBody
 from coeld.agent.api.server.body_budget import cost_bytes, reserve
+from coeld.agent.api.server.gate import TENANT
 from coeld.agent.api.streaming import STREAMED, KeepAliveResponse
 from coeld.agent.models import Models
 from coeld.agent.request_queue import RequestQueue
@@ -63,7 +64,8 @@ class Answering:
 
         async def endpoint(request: Request) -> Response:
             exchange = await _exchange_of(request, kind)
-            return await self.while_connected(request, self._respond(exchange))
+            work = self._respond(exchange, request.scope.get(TENANT, 0))
+            return await self.while_connected(request, work)
 
         return Route(path, endpoint, methods=["POST"])
 
@@ -71,11 +73,21 @@ class Answering:
         self, path: str, handler: Handler, method: str = "POST", images: bool = False
     ) -> Route:
         """Make a route whose handler gets the body and is cancelled if the client disconnects."""
+        return self.post_with_tenant(path, lambda body, _tenant: handler(body), method, images)
+
+    def post_with_tenant(
+        self,
+        path: str,
+        handler: Callable[[bytes, int], Work],
+        method: str = "POST",
+        images: bool = False,
+    ) -> Route:
+        """Make a route like `post`, whose handler also gets `GenerationRequest.tenant`."""
 
         async def endpoint(request: Request) -> Response:
             body = await body_of(request, IMAGES_BODY_BYTES_MAX if images else BODY_BYTES_MAX)
             _check_text(body)
-            return await self.while_connected(request, handler(body))
+            return await self.while_connected(request, handler(body, request.scope.get(TENANT, 0)))
 
         return Route(path, endpoint, methods=[method])
 
@@ -88,12 +100,12 @@ class Answering:
         self.counters["abandoned"] += 1
         return Response(status_code=499)  # nobody is there to read it
 
-    async def _respond(self, exchange: Exchange) -> Response:
+    async def _respond(self, exchange: Exchange, tenant: int) -> Response:
         """Return the answer, or the beginning of its stream. Raises CoeldError."""
         asked = exchange.parsed
         find = self._models.find_chat if asked.asks else self._models.find
         model = await find(asked.model)
-        asks = for_model(asked, model, self._models)
+        asks = for_model(asked, model, self._models, tenant)
         exchange.begin(secrets.token_hex(12), time.time(), model.name)
         self.counters["requests"] += 1
         if not asked.asks:
@@ -135,11 +147,14 @@ class Answering:
             self.counters[end] += 1
 
 
-def for_model(asked: ParsedBody, model: Installed, models: Models) -> tuple[GenerationRequest, ...]:
+def for_model(
+    asked: ParsedBody, model: Installed, models: Models, tenant: int
+) -> tuple[GenerationRequest, ...]:
     """Return the requests for the engine, with the defaults of their alias. Raises BadRequest."""
     asks = with_defaults(asked, models.defaults(asked.model, model))
     return tuple(
-        replace(_with_visible_images(ask, model, models), stream=asked.stream) for ask in asks
+        replace(_with_visible_images(ask, model, models), stream=asked.stream, tenant=tenant)
+        for ask in asks
     )
 
 

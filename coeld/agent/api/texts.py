@@ -72,10 +72,12 @@ class Texts:
             answering.post("/v1/embeddings", self._openai_embed),
             answering.post("/api/embed", self._ollama_embed),
             answering.post("/api/embeddings", self._ollama_embed),
-            answering.post("/tokenize", self._tokenize),
-            answering.post("/v1/tokenize", self._tokenize),
+            answering.post_with_tenant("/tokenize", self._tokenize),
+            answering.post_with_tenant("/v1/tokenize", self._tokenize),
             answering.post("/detokenize", self._detokenize),
-            answering.post("/v1/messages/count_tokens", self._count_tokens, images=True),
+            answering.post_with_tenant(
+                "/v1/messages/count_tokens", self._count_tokens, images=True
+            ),
         ]
         self.for_devices = answering.post(PATH, self._forwarded, "PUT")
         """This route is served on the port for weights. No web page can send a PUT there."""
@@ -118,13 +120,15 @@ class Texts:
         name = params.model or model.name
         return _embedded(model, found, model=name, embeddings=vectors, prompt_eval_count=count)
 
-    async def _tokenize(self, body: bytes) -> Response:
+    async def _tokenize(self, body: bytes, tenant: int) -> Response:
         """Encodes each chunk on arrival: a token takes 40 bytes in a list and 6 as JSON."""
         fields = json_object(body)
         params = typed(fields, TokenBody)
         model = await self._models.find_chat(params.model)
         context_tokens = self._models.context_tokens(model)
         ask, add_special = _to_tokenize(params, fields, self._models.defaults(params.model, model))
+        if isinstance(ask, GenerationRequest):
+            ask = msgspec.structs.replace(ask, tenant=tenant)
         encoded, count = bytearray(b'{"tokens":['), 0
         async with (
             self._queue.using(model.name) as client,
@@ -143,10 +147,10 @@ class Texts:
             text = await client.detokenize(params.tokens)
         return JSONResponse({"prompt": text, "content": text})
 
-    async def _count_tokens(self, body: bytes) -> Response:
+    async def _count_tokens(self, body: bytes, tenant: int) -> Response:
         asked = anthropic.parse(body)
         model = await self._models.find_chat(asked.model)
-        ask = for_model(asked, model, self._models)[0]
+        ask = for_model(asked, model, self._models, tenant)[0]
         async with (
             self._queue.using(model.name) as client,
             aclosing(client.token_chunks(ask)) as chunks,

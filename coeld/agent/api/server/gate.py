@@ -26,7 +26,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coeld.agent.api.failures import for_path, plain
-from coeld.agent.api.server.keys import Keys
+from coeld.agent.api.server.keys import Keys, tenant_of
 from coeld.agent.api.server.sockets import Caller, caller_of, unmapped
 
 NAMES: Final = frozenset(
@@ -48,6 +48,8 @@ ANONYMOUS: Final = "coeld.anonymous"
 """This is present in the scope of a discovery request from another machine without a key."""
 RESTRICTED: Final = "coeld.restricted"
 """This is present in the scope of a request that may not install or remove models."""
+TENANT: Final = "coeld.tenant"
+"""The scope of a request with a valid key has `GenerationRequest.tenant` under this name."""
 OWNER_PATHS: Final = frozenset(("/invite", "/pair"))
 BY_OWNER: Final = "coeld.by_owner"
 """This is present in the scope of a request for one of OWNER_PATHS that has an owner key."""
@@ -84,6 +86,8 @@ class Gate:
             send = _readable_by(origin, send)
         if not self._manages(scope, headers):
             scope = {**scope, RESTRICTED: True}
+        if key := next(filter(self._keys.opens, _keys_in(headers)), None):
+            scope = {**scope, TENANT: tenant_of(key)}
         if refusal:
             await refusal(scope, receive, send)
         elif asked:

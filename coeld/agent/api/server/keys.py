@@ -151,5 +151,10 @@ def _saving() -> Iterator[None]:
         ) from exc
 
 
+def tenant_of(key: str) -> int:
+    """Return `GenerationRequest.tenant` for a valid key."""
+    return int(_hash(key), 16) >> 193 | 1
+
+
 def _hash(key: str) -> str:
     return hashlib.sha256(key.encode("utf-8", "surrogateescape")).hexdigest()
