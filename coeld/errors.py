@@ -151,6 +151,10 @@ class CacheFull(PeerRefused):
     """A device has no memory for more KV pages."""
 
 
+class PeerBusy(PeerRefused):
+    """A device refuses optional work, because it is working for a request."""
+
+
 class DiskFailed(PeerRefused):
     """A device cannot read an offloaded expert."""
 

@@ -36,6 +36,7 @@ from coeld.errors import (
     Diverged,
     FrameError,
     Interrupted,
+    PeerBusy,
     PeerError,
     PeerRefused,
     Regroup,
@@ -264,7 +265,7 @@ class GroupStage:
         """Only a rank that has failed is named in the error."""
         try:
             yield
-        except (CacheFull, Diverged, Regroup):
+        except (CacheFull, Diverged, PeerBusy, Regroup):
             raise
         except Interrupted as exc:  # a rank that left may only have noticed another's failure
             raise Interrupted(str(exc)) from exc
