@@ -151,6 +151,8 @@ class Opening(NamedTuple):
     """Holds `Request.shared_prefixes` for each sequence."""
     tenants: tuple[Natural, ...] = ()
     """Holds `Request.tenant` for each sequence; if it is empty, all have tenant 0."""
+    optional: tuple[Natural, ...] = ()
+    """These of the sequences belong to optional requests; see coeld.engine.activity."""
 
 
 class FetchOrder(NamedTuple):

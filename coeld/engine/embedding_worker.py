@@ -8,6 +8,7 @@ import queue
 from collections.abc import Generator
 from contextlib import suppress
 
+from coeld.engine.activity import Activity
 from coeld.engine.encoder import Encoder
 from coeld.engine.model.loader import FAILURES
 from coeld.engine.replies import Replies, Reply
@@ -26,15 +27,11 @@ Steps = Generator[None, None, None]
 class EmbeddingWorker:
     """`run` it in a thread; it ends after `stop`."""
 
-    def __init__(self, store: Store, send: SendEvent) -> None:
+    def __init__(self, store: Store, send: SendEvent, activity: Activity) -> None:
         self._store = store
         self._open: dict[str, Encoder] = {}
         self._jobs: queue.Queue[Steps | None] = queue.Queue()
-        self._replies = Replies(send)
-
-    @property
-    def busy(self) -> bool:
-        return len(self._replies) > 0
+        self._replies = Replies(send, activity)
 
     def submit(self, command: RunEncoder) -> None:
         self._jobs.put(self._answer(command, self._replies.begin(command.id)))

@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, assert_never
 
+from coeld.engine.activity import Activity
 from coeld.engine.answer import OutputSink, request_for
 from coeld.engine.conversations.turns import TurnTracker
 from coeld.engine.distributed.board import not_covered
@@ -75,6 +76,7 @@ class JobRunner:
         schedule: Callable[[Callable[[], None]], None],
         on_generate: Callable[[OpenModel], None],
         kl_budget: float,
+        activity: Activity,
     ) -> None:
         """`schedule` queues a call for the scheduler thread. `on_generate` is called whenever an
         answer begins. `kl_budget` applies to requests that set none."""
@@ -85,7 +87,7 @@ class JobRunner:
         self.counts = RequestCounts()
         self._send, self._schedule = send, schedule
         self._on_generate, self._kl_budget = on_generate, kl_budget
-        self._replies = Replies(send)
+        self._activity, self._replies = activity, Replies(send, activity)
 
     def submit(self, command: SlotRequest) -> None:
         self._schedule(partial(self._start, command, self._replies.begin(command.id)))
@@ -101,14 +103,25 @@ class JobRunner:
     def pausing(self) -> AbstractContextManager[None]:
         return pausing(self._send)
 
-    def prefetch(self) -> None:
-        """Prefill the next prompt of a recent conversation, if the prefix cache lacks it."""
-        if not (self.model and self.turns and self.pruner):
+    @property
+    def has_optional_work(self) -> bool:
+        return bool(self.turns and self.pruner and (self.turns.may_prefetch or self.pruner.search))
+
+    def start_optional_work(self) -> None:
+        """Submit a prefetch, or else the search's next request, if the device is quiet."""
+        if self._activity.wait_s or not (self.model and self.turns and self.pruner):
             return
+        request = None
         with suppress(MemoryError):
-            if request := self.turns.next_prefetch(self.model.context):
-                self.pruner.apply(request)
-                self.model.scheduler.submit(request)
+            request = self.turns.next_prefetch(self.model.context)
+        if request is None:
+            self.pruner.advance()
+            return
+        try:
+            self.pruner.apply(request)
+            self.model.scheduler.submit(request)
+        except MemoryError:
+            self.turns.failed(request, Overloaded(NO_MEMORY))
 
     def _start(self, command: SlotRequest, reply: Reply) -> None:
         with _reporting_errors(reply):
@@ -156,10 +169,6 @@ class JobRunner:
         model = self.model
         if model is None:
             raise NoModel("No model is open on this device yet: see coeld status.")
-        if self.turns is not None:
-            self.turns.interrupt_prefetch()
-        if self.pruner is not None and self.pruner.search is not None:
-            self.pruner.search.interrupt()
         if model.scheduler.full():
             raise Overloaded(f"{WAITING_MAX} requests wait already: ask again in a moment.")
         table = model.board.table

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final, Literal
 
+from coeld.engine.activity import Activity
 from coeld.engine.distributed.channel import Meetings
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Connection, Introduction
@@ -67,6 +68,7 @@ class OpenModel:
         store: Store,
         *,
         peers: Peers | None = None,
+        activity: Activity | None = None,
         patience_s: float = 10.0,
         kv_bits: KvBits = "auto",
         lazy_text: bool = False,
@@ -93,8 +95,9 @@ class OpenModel:
         self.demand = self.offloader.demand
         self.offloader.measure = self.text.images.encoder.make_room = self.measure_memory
         self.fetcher = Fetcher(self.kv, self.peers)
+        activity = activity or Activity()
         self.local = Local(
-            self.runner, self.experts, self.kv, self.peers, self.offloader, self.fetcher
+            self.runner, self.experts, self.kv, self.peers, self.offloader, self.fetcher, activity
         )
         self.copier = Copier(self.local)
         bits = chosen_kv_bits(kv_bits, self.demand.kv_bits)

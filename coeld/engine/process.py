@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, assert_never
 
+from coeld.engine.activity import Activity
 from coeld.engine.agent_link import AgentLink
 from coeld.engine.bench.calibrate import KernelCalibration
 from coeld.engine.distributed.client import Peers
@@ -63,7 +64,8 @@ class Engine:
         self._trust = TlsTrust(options.credentials) if options.credentials else None
         self._server = PeerServer(options.host, options.port, self._trust)
         self._slots: list[EngineSlot] = []
-        self._embeddings = EmbeddingWorker(self._store, link.send)
+        self._activity = Activity()
+        self._embeddings = EmbeddingWorker(self._store, link.send, self._activity)
         self._threads: list[threading.Thread] = []
         self._changed = threading.Event()
         """This is set when the latest open or close is done. They run one at a time, so that
@@ -91,6 +93,7 @@ class Engine:
             server=self._server,
             calibration=calibration,
             paths=Paths(lambda node: send(PeerSilent(node))),
+            activity=self._activity,
         )
         self._slots = [EngineSlot(index, self._services) for index in range(SLOTS_MAX)]
         for slot in self._slots:
@@ -164,7 +167,7 @@ class Engine:
         return sum(model.runner.passes for model in self._models())
 
     def _busy(self) -> bool:
-        return self._embeddings.busy or any(slot.busy for slot in self._slots)
+        return self._activity.busy or any(slot.has_requests for slot in self._slots)
 
     def _keep_maintaining(self) -> None:
         while not self._stopped.wait(MAINTENANCE_S):

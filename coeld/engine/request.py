@@ -72,6 +72,8 @@ class Request:
     unpruned_reason: str = ""
     """Explains why it is not pruned, although it has a KL budget."""
     images: PromptImages | None = None
+    optional: bool = False
+    """Nobody waits for it, so it is cancelled when one of its devices has other work."""
     cancelled: threading.Event = field(default_factory=threading.Event)
 
     tokens: list[int] = field(default_factory=list)

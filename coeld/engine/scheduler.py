@@ -36,7 +36,7 @@ from coeld.engine.pass_times import PassTimes
 from coeld.engine.prompt_images import embed_with_images
 from coeld.engine.recovery import Recovery, check_outputs, record_progress
 from coeld.engine.request import FinishReason, Request
-from coeld.errors import CacheFull, CoeldError, Diverged, PeerError
+from coeld.errors import CacheFull, CoeldError, Diverged, PeerBusy, PeerError
 from coeld.sizing.context import COPY_PAGES
 from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
 
@@ -129,6 +129,9 @@ class Scheduler:
     def turn(self) -> None:
         """Fill the pipeline and take one batch out of it, or make one attempt to recover."""
         version, began_s = self._board.version, time.monotonic()
+        for request in self.active:
+            if request.optional and self._local.activity.wait_s:
+                request.cancelled.set()
         for request in [each for each in self.active if each.cancelled.is_set()]:
             self._end(request, None)
         try:
@@ -413,6 +416,9 @@ class Scheduler:
         """Close the pipeline, and prepare the next attempt."""
         self._close(abort=True)
         recovery = self._recovery
+        if isinstance(error, PeerBusy):
+            self._local.activity.postpone()  # the next turn cancels the optional request
+            return
         if isinstance(error, CacheFull) and len(self.active) > 1:
             self._preempt_newest()
             return

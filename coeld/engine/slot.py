@@ -15,9 +15,10 @@ from functools import partial
 from pathlib import Path
 from typing import assert_never
 
+from coeld.engine.activity import Activity
 from coeld.engine.bench.calibrate import KernelCalibration
 from coeld.engine.conversations.recall import Recall
-from coeld.engine.conversations.turns import PREFETCH_DELAY_S, TurnTracker
+from coeld.engine.conversations.turns import TurnTracker
 from coeld.engine.distributed.client import Peers
 from coeld.engine.distributed.connection import Introduction
 from coeld.engine.distributed.paths import Paths
@@ -76,6 +77,7 @@ class SlotServices:
     server: PeerServer
     calibration: KernelCalibration
     paths: Paths
+    activity: Activity
 
 
 class EngineSlot:
@@ -89,7 +91,11 @@ class EngineSlot:
         self._calls = queue.SimpleQueue[Callable[[], None] | None]()
         """The scheduler thread runs these between its turns, until it gets None."""
         self.jobs = JobRunner(
-            self._send, self._calls.put, self._request_draft_head, self._options.kl_budget
+            self._send,
+            self._calls.put,
+            self._request_draft_head,
+            self._options.kl_budget,
+            services.activity,
         )
         self._loader = Loader(index, self._send, self._set_loading)
         self._loader.verify = self._verify
@@ -106,10 +112,8 @@ class EngineSlot:
         return self.jobs.model
 
     @property
-    def busy(self) -> bool:
-        return self.loading or self._is_answering()
-
-    def _is_answering(self) -> bool:
+    def has_requests(self) -> bool:
+        """Return whether any request is active, even an optional one."""
         model = self.model
         return model is not None and bool(model.scheduler.active)
 
@@ -174,25 +178,21 @@ class EngineSlot:
         """Alternate between the calls that have been queued and a turn of the scheduler."""
         while True:
             count = self._calls.qsize()
-            if not count and not self._is_answering() and not self._advance_search():
+            if not count and not self.has_requests:
                 count = 1  # there is nothing to do but wait for a call
             for _ in range(count):
                 if (call := self._next_call()) is None:
                     return
                 call()
-            if self.model is not None and self._is_answering():
+            if self.model is not None and self.has_requests:
                 self.model.scheduler.turn()
 
     def _next_call(self) -> Callable[[], None] | None:
-        may_prefetch = self.jobs.turns is not None and self.jobs.turns.may_prefetch
+        wait_s = self._services.activity.wait_s if self.jobs.has_optional_work else None
         try:
-            return self._calls.get(timeout=PREFETCH_DELAY_S if may_prefetch else None)
+            return self._calls.get(timeout=wait_s)
         except queue.Empty:
-            return self.jobs.prefetch
-
-    def _advance_search(self) -> bool:
-        pruner = self.jobs.pruner
-        return pruner is not None and pruner.search is not None and pruner.advance()
+            return self.jobs.start_optional_work
 
     def _adopt_schedules(self) -> None:
         if self.jobs.pruner and self.model and (table := self.model.board.table):
@@ -239,6 +239,7 @@ class EngineSlot:
                 manifest,
                 services.store,
                 peers=peers,
+                activity=services.activity,
                 patience_s=options.patience_s,
                 kv_bits=options.kv_cache_bits,
                 lazy_text=tokenizer_can_wait(manifest, options),
@@ -289,6 +290,7 @@ class EngineSlot:
 
     def _set_loading(self, loading: bool) -> None:
         self.loading = loading
+        self._services.activity.mark(self._loader, loading)  # a request may be waiting for it
 
     def maintain(self, pinned_kv_bytes: int) -> None:
         """Report what has changed and free what has expired, every few seconds."""

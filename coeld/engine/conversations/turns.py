@@ -3,7 +3,8 @@
 Many templates print a finished turn differently from how it was generated, usually without its
 reasoning. Everything after that, with all tool results, would be prefilled when the user asks
 again. So after an answer, the beginning of the next prompt is rendered, and prefilled if the cache
-lacks it. Any request interrupts such a *prefetch*, which later resumes from the cache.
+lacks it. Such a *prefetch* is optional (coeld.engine.activity), and resumes from the cache after an
+interruption.
 """
 
 import dataclasses
@@ -32,8 +33,6 @@ from coeld.wire import requests as events
 from coeld.wire.ipc.events import Payload
 from coeld.wire.requests import Call, GenerationRequest, Message
 
-PREFETCH_DELAY_S: Final = 1.0
-"""A prefetch begins after this much idle time, so that it does not delay a series of requests."""
 PREFETCH_TOKENS_MIN: Final = PAGE_TOKENS // 2
 """Fewer rewritten tokens are left to the next request."""
 PREFETCHES_MAX: Final = 8
@@ -91,7 +90,8 @@ class TurnTracker:
         self._text, self._has_state = text, has_state
         self._misses = MissLog(text)
         self._answered = deque[_Turn](maxlen=PREFETCHES_MAX)
-        self._prefetch: tuple[_Turn, Request] | None = None
+        self._prefetching: _Turn | None = None
+        """The latest prefetch is for this turn, which stays in `_answered` until that has ended."""
 
     def recalled(self, ask: GenerationRequest) -> GenerationRequest:
         """Return the request with what is remembered of its conversation."""
@@ -167,29 +167,29 @@ class TurnTracker:
                     tenant=turn.ask.tenant,
                     kl_budget=turn.kl_budget,
                     images=prompt.images,
+                    optional=True,
                 )
-                self._prefetch = turn, request
+                self._answered.append(turn)
+                self._prefetching = turn
                 return request
         return None
-
-    def interrupt_prefetch(self) -> None:
-        if self._prefetch is not None:
-            turn, request = self._prefetch
-            request.cancelled.set()
-            self._answered.append(turn)
-            self._prefetch = None
 
     def token(self, token: int) -> bool:
         return True
 
     def done(self, request: Request, reason: FinishReason) -> None:
         self._misses.add(request.tenant, request.prompt)
-        if self._prefetch is not None and self._prefetch[1] is request:
-            self._prefetch[0].prefetched.append(request.prompt)
-        self._prefetch = None
+        if self._prefetching is not None:
+            self._prefetching.prefetched.append(request.prompt)
+        self._end_prefetch()
 
     def failed(self, request: Request, error: CoeldError) -> None:
-        self._prefetch = None
+        self._end_prefetch()
+
+    def _end_prefetch(self) -> None:
+        if self._prefetching is not None and self._prefetching in self._answered:
+            self._answered.remove(self._prefetching)
+        self._prefetching = None
 
 
 def _as_returned(answer: Message, history: Messages) -> list[Message]:

@@ -17,6 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from coeld.compression.rows import Rows
+from coeld.engine.activity import Activity
 from coeld.engine.batch import (
     TOKEN_MASK,
     Batch,
@@ -57,6 +58,7 @@ class Local(NamedTuple):
     peers: Peers
     offloader: Offloader
     fetcher: Fetcher
+    activity: Activity
 
     @property
     def me(self) -> NodeId:

@@ -2,7 +2,7 @@
 
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import pairwise
 from typing import Final
 
@@ -19,7 +19,7 @@ from coeld.engine.distributed.micro_batches import can_split
 from coeld.engine.distributed.pipeline import local_stage
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.distributed.sockets import dial, peer_error
-from coeld.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused
+from coeld.errors import CacheFull, FrameError, Interrupted, PeerBusy, PeerError, PeerRefused
 from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.wire.layout import StageBlocks, covers, ranks
 
@@ -48,6 +48,8 @@ class Worker:
         self._mesh: Mesh | None = None
         self._layers = range(0)
         self._lengths: dict[int, int] = {}
+        self._optional: set[int] = set()
+        """These open sequences are optional; any other keeps this device busy."""
         self._kv_bits = 0
         self._refusal: PeerRefused | None = None
         """Explains why this rank has left its group, until the leader asks."""
@@ -73,7 +75,11 @@ class Worker:
             case frames.Relay(node):
                 self._relay(self._local.peers.address(node))
             case frames.Encode():
-                return self._encode(request)
+                self._report_activity(encoding=bool(request.pixels))
+                try:
+                    return self._encode(request)
+                finally:
+                    self._report_activity()
             case frames.Lookup() if self._look_up:
                 return self._look_up(request)
             case frames.Flush(epoch):
@@ -81,6 +87,8 @@ class Worker:
             case frames.Free(sequences) if self._stage is not None:
                 self._stage.free(sequences)
                 self._lengths = {n: at for n, at in self._lengths.items() if n not in sequences}
+                self._optional.difference_update(sequences)
+                self._report_activity()
             case _ if isinstance(request, frames.StageRequest):
                 return self._compute(request)
             case _ if isinstance(request, frames.CopyRequest):
@@ -91,6 +99,15 @@ class Worker:
         if self._stage is not None:
             self._stage.close()
         self._stage = self._rank = self._mesh = None
+        self._lengths = {}
+        self._report_activity()
+
+    def _report_activity(self, encoding: bool = False) -> None:
+        self._local.activity.mark(self, encoding or not self._lengths.keys() <= self._optional)
+
+    def _refuse_if_optional(self, sequences: Iterable[int]) -> None:
+        if self._local.activity.busy and self._optional.issuperset(sequences):
+            raise PeerBusy("it is working for another request")
 
     def _check_stage(self, blocks: StageBlocks) -> None:
         shape, layers = self._local.runner.shape, blocks[0].layers if blocks else range(0)
@@ -151,13 +168,17 @@ class Worker:
             raise FrameError("too many sequences, or one twice")
         if opening.kv_bits != self._kv_bits or opening.kv_bits not in self._local.kv.formats:
             raise FrameError(f"a KV cache of {opening.kv_bits} bits")
+        self._optional |= {*opening.optional} & {*new}
+        self._refuse_if_optional(numbers)
         cached = stage.open(opening)
         self._lengths.update(zip(new, cached, strict=True))
+        self._report_activity()
         return PeerReply(cached=tuple(cached))
 
     def _forward(self, stage: Stage, request: frames.Forward) -> PeerReply | None:
         batch = request.batch
         hidden = self._checked(batch, request.hidden)
+        self._refuse_if_optional(segment.sequence for segment in batch.segments)
         if self._rank is not None and self._mesh is not None:
             if request.split and not (can_split(batch) and self._mesh.has_second_channel):
                 raise FrameError("a batch that cannot be split")

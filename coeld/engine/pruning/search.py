@@ -122,7 +122,6 @@ class ScheduleSearch:
         else:
             self._requests = self._measure_experts(shape, context_tokens)
         self._ended, self._planned = 0, 1
-        self._running: Request | None = None
         self._error: CoeldError | None = None
         self.schedules: Schedules = ()
         """This is the result."""
@@ -133,22 +132,18 @@ class ScheduleSearch:
 
     def next_request(self) -> Request | None:
         """Return the request to run after the last has ended, or None when `schedules` is set.
-        Raises the CoeldError with which the last has failed."""
+        A cancelled one is repeated. Raises the CoeldError with which the last has failed."""
         if self._error is not None:
             raise self._error
-        self._running = next(self._requests, None)
-        return self._running
-
-    def interrupt(self) -> None:
-        """Cancel the request that is running. It will be repeated."""
-        if self._running is not None:
-            self._running.cancelled.set()
+        if request := next(self._requests, None):
+            request.optional = True
+        return request
 
     def token(self, token: int) -> bool:
         return False
 
     def done(self, request: Request, reason: FinishReason) -> None:
-        self._ended, self._running = self._ended + 1, None
+        self._ended += 1
 
     def failed(self, request: Request, error: CoeldError) -> None:
         self._error = error

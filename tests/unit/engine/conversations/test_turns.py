@@ -255,9 +255,7 @@ def test_an_interrupted_prefetch_resumes_unless_its_conversation_has_moved_on(te
         ("v", chat("s", "v", passage("a"), "Thanks."), 0),
     ):
         server.answer(chat("s", question), passage("a"))
-        prefetch = server.tracker.next_prefetch(CONTEXT)
-        server.tracker.interrupt_prefetch()
-        assert prefetch.cancelled.is_set()
+        assert server.tracker.next_prefetch(CONTEXT).optional
         server.answer(following)
         assert server.idle() == prefetches
     server.answer(chat("s", "w", cache_prompt=False), passage("a"))

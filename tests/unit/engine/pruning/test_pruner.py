@@ -121,13 +121,15 @@ def test_a_dense_model_prunes_the_attention_of_long_prompts(store, tmp_path) -> 
 
 
 def test_interrupted_measurements_are_repeated(model, tmp_path) -> None:
+    activity = model.local.activity
     pruner, reports = pruner_of(model, tmp_path / "interrupted")
     applied(pruner, 0.03)
     while pruner.advance():
         model.scheduler.turn()
-        if len(reports) % 5 == 0:
-            pruner.search.interrupt()
+        activity.mark("a request", len(reports) % 5 == 0)
         finish(model)
+        activity.mark("a request", False)
+        activity._quiet_at_s = 0
     undisturbed = searched(model, tmp_path / "undisturbed")
     assert len(reports) > len(undisturbed)
     assert reports[-1] == undisturbed[-1]
