@@ -4,10 +4,14 @@ from random import Random
 
 import pytest
 
-from coeld.engine.memory.page_format import OS_PAGE
+from coeld.engine.memory import page_format
 from coeld.engine.request import Request
 from coeld.errors import Overloaded
+from coeld.store.store import Store
 from lab.engines.span_devices import A, B, D, gathered, random_tokens, released
+from lab.models.importing import import_file
+from lab.models.tiny_gguf import write_tiny_llama
+from tests.unit.engine.memory.test_page_format import use_os_page
 
 PROMPT, PAGES = random_tokens(Random(0), 420), 7
 
@@ -25,15 +29,32 @@ class Outcome:
         self.error = error
 
 
+@pytest.fixture(scope="module")
+def tiny_store(tmp_path_factory) -> Store:
+    """The model's shards are large enough to take separate OS pages of 16 KB."""
+    root = tmp_path_factory.mktemp("wide")
+    source = write_tiny_llama(root / "tiny.gguf", layers=3, hidden=128, kv_heads=4, width=1024)
+    import_file(store := Store(root / "store"), source, "tiny")
+    return store
+
+
+@pytest.fixture(scope="module")
+def tiny(tiny_store):
+    return tiny_store.manifest("tiny")
+
+
 @pytest.fixture
-def two(device, monkeypatch):
-    """Each has memory for its own shards of PAGES pages, and no more."""
+def two(request, device, monkeypatch):
+    """Each has memory for its own shards of PAGES pages, and no more. A parameter sets the least
+    size of an OS page."""
+    os_page = max(page_format.OS_PAGE, getattr(request, "param", 0))
+    use_os_page(monkeypatch, os_page)
     monkeypatch.setattr("coeld.engine.distributed.group.STRAGGLER_FACTOR", float("inf"))
     devices = gathered([device(A), device(B)])
     devices[0].until(devices[0].submit(2), 1)
     for kv in (each.model.kv for each in devices):
         (table,) = kv._tables
-        kv.limit_bytes = PAGES * table.share.kv.bit_count() * OS_PAGE
+        kv.limit_bytes = PAGES * table.share.kv.bit_count() * os_page
     devices[0].finish()
     return devices
 
@@ -60,7 +81,7 @@ def test_shards_that_a_standby_has_computed_give_way_when_their_owner_is_back(tw
     assert gathered(two)[0].ask(10, PROMPT, cache_prompt=True).listener.tokens == expected
 
 
-@pytest.mark.skipif(OS_PAGE > 4096, reason="all shards of the tiny model fit the OS pages of one")
+@pytest.mark.parametrize("two", [4096, 16_384], indirect=True)
 def test_a_context_that_no_longer_fits_ends_with_its_cause_and_a_shorter_one_goes_on(two, device):
     long = Request("long", PROMPT[:300], 50, Outcome())
     two[0].scheduler.submit(long)
