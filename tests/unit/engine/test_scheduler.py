@@ -78,6 +78,16 @@ def test_a_short_prompt_overtakes_a_long_one_which_then_runs_in_small_chunks(
     assert (first, min(middle) > 0, last) == (None, True, 0)
 
 
+def test_shorter_prompts_that_keep_coming_do_not_starve_a_long_one(device, monkeypatch) -> None:
+    monkeypatch.setattr(batching, "SHORT_PROMPT_TOKENS", 100)
+    asked = device(A)
+    long = asked.submit(1, [7] * 500)
+    for _ in range(3):
+        asked.submit(1, [8] * 60)
+        asked.scheduler.turn()
+    assert long.computed > 0
+
+
 def test_a_cancelled_prompt_stays_cached_as_far_as_it_was_computed(device) -> None:
     asked, reports = device(A), []
     abandoned = asked.submit(1, [7] * 500, cache_prompt=True)

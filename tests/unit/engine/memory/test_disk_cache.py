@@ -52,6 +52,14 @@ def test_short_prompts_are_saved_when_used_again_and_private_ones_never(restart,
     assert turn(restart(identity="another model"), PROMPT[:140]).stats.reused == 0
 
 
+def test_each_precision_keeps_its_own_files_of_a_prompt(restart) -> None:
+    reused = []
+    for bits in 8, 16, 8, 16:
+        (asked := restart()).scheduler.kv_bits = bits
+        reused.append(turn(asked, PROMPT, 1).stats.reused)
+    assert reused == [0, 0, FULL, FULL]
+
+
 @pytest.mark.parametrize(
     "damage",
     [
