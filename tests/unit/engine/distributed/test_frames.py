@@ -23,4 +23,4 @@ def outline(kind) -> object:
 def test_a_changed_message_needs_a_new_version() -> None:
     schema = outline(inspect.type_info(frames.Request | frames.PeerReply))
     digest = sha256(repr(schema).encode()).hexdigest()[:16]
-    assert (frames.VERSION, digest) == (28, "1401aebf54a20349"), "raise VERSION, and update both"
+    assert (frames.VERSION, digest) == (29, "e408ff357df331ca"), "raise VERSION, and update both"
