@@ -6,6 +6,7 @@ names the offender and the rule; change a rule here only together with the reaso
 
 import ast
 import re
+import shutil
 import subprocess
 import sys
 from collections import Counter
@@ -366,6 +367,25 @@ def test_every_link_in_the_documentation_leads_somewhere() -> None:
             if not target.exists() or (anchor and anchor not in anchors(target)):
                 found.append(f"{page}: {link}")
     complaints(found)
+
+
+def test_new_c_files_are_formatted() -> None:
+    exempt = {ROOT / name for name in (ROOT / ".clang-format-ignore").read_text().splitlines()[1:]}
+    folders = (ROOT / name for name in ("benchmarks", "coeld", "lab", "scripts", "tests"))
+    files = {p for each in folders for p in each.rglob("*") if p.suffix in (".c", ".h", ".inc")}
+    complaints([f".clang-format-ignore: {path} is gone" for path in exempt - files])
+    if not shutil.which("clang-format") and files <= exempt:
+        pytest.skip("clang-format is not installed")
+
+    def formatted(text: str) -> str:
+        command = "clang-format", f"--assume-filename={ROOT}/new.c"
+        return subprocess.check_output(command, input=text, text=True)
+
+    assert formatted("void f(void) { g(); h(); }") == "void f(void)\n{\n    g();\n    h();\n}"
+    texts = {path: path.read_text(encoding="utf-8") for path in files - exempt}
+    complaints(
+        [f"clang-format -i {path}" for path, text in texts.items() if formatted(text) != text]
+    )
 
 
 def test_the_container_copies_all_c_sources_before_it_compiles_them() -> None:
