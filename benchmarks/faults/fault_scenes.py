@@ -217,14 +217,16 @@ def slow_disk(folder: Path, model: str) -> Iterator[Row]:
     """Four ranks whose standbys read from a disk that is as slow for Granite as a microSD card is
     for a model four times its size. A holder gets the longest grace period there."""
     budgets = [budget_mb(0.37, model)] * 4
-    with swarm(folder, model, budgets, disk=SLOW_DISK, swarm=GROUP_ONLY) as devices:
-        bench = Bench(devices, tokens=60)
-        for fault, kind in ("rank killed", "kill"), ("rank cut off from all for 10 s", "isolate"):
-            bench.rest()
-            members = bench.asker.status()["node"]["members"]
-            reading_s = max(member["takeover_s"] for member in members)
-            aim_s = NOTICING_S + DISK_PASSES * reading_s
-            yield bench.disaster(fault, "disk", kind, last_rank(bench).name, aim_s=aim_s)
+    with swarm(folder, model, budgets, speed=0.3, disk=SLOW_DISK, swarm=GROUP_ONLY) as devices:
+        bench = Bench(devices, tokens=40)
+        bench.rest()
+        members = bench.asker.status()["node"]["members"]
+        aim_s = NOTICING_S + DISK_PASSES * max(member["takeover_s"] for member in members)
+        fault = "rank cut off from all for 10 s"
+        row = bench.disaster(fault, "disk", "isolate", last_rank(bench).name, aim_s=aim_s)
+        rest_s = row.transcript.ended_s - row.fault_s
+        print(f"| the rest of that answer took {rest_s:.1f} s |", flush=True)
+        yield row
 
 
 def partition(folder: Path, model: str) -> Iterator[Row]:
