@@ -25,9 +25,18 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 if "COELD_STORE" not in os.environ:  # as in scripts/test, and never the user's own store
     os.environ["COELD_STORE"] = str(Path(__file__).parents[1] / ".demo" / "store")
 
-NETWORKED = "tests/broker/", "tests/faults/", "tests/netlab/", "tests/installed/"
-"""These use mDNS or fixed ports, so they run one after the other."""
-WITH_DAEMONS = *NETWORKED, "tests/api/", "tests/clients/", "tests/promises/test_device.py"
+SERIAL = "tests/broker/", "tests/installed/"
+"""These use mDNS, fixed ports or the swarm name "test", so they run one after the other."""
+CLIENTS = "tests/clients/"
+"""These share one daemon."""
+WITH_DAEMONS = (
+    *SERIAL,
+    CLIENTS,
+    "tests/api/",
+    "tests/faults/",
+    "tests/netlab/",
+    "tests/promises/test_device.py",
+)
 QUICK = (
     "tests/unit/",
     "tests/oracle/",
@@ -47,16 +56,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if not item.nodeid.startswith(QUICK) or GRANITE_FIXTURES & {*item.fixturenames}:
             item.add_marker(pytest.mark.extended)
-        group = item.path.stem
-        if item.nodeid.startswith(WITH_DAEMONS):
-            group = "network" if item.nodeid.startswith(NETWORKED) else "api"
+        group = f"{item.path.parent.name}.{item.path.stem}"
+        if item.nodeid.startswith((*SERIAL, CLIENTS)):
+            group = "serial" if item.nodeid.startswith(SERIAL) else "clients"
         item.add_marker(pytest.mark.xdist_group(group))
-    items.sort(key=lambda item: not item.nodeid.startswith(WITH_DAEMONS))
+    items.sort(key=lambda item: [not item.nodeid.startswith(at) for at in (SERIAL, WITH_DAEMONS)])
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    Daemon.default_swarm = "test" if item.nodeid.startswith(NETWORKED) else SWARM
+    Daemon.default_swarm = "test" if item.nodeid.startswith(SERIAL) else SWARM
     for name, value in WITHOUT_DAEMONS_ENVIRONMENT.items():
         if item.nodeid.startswith(WITH_DAEMONS):
             os.environ.pop(name, None)

@@ -95,8 +95,8 @@ def test_a_device_that_is_too_busy_for_status_keeps_its_answer(
     assert "requests" not in pair.shed.status()["api"]
 
 
-@pytest.mark.slow
 def test_an_outdated_address_is_not_contacted(pair: Pair, browser: Browser) -> None:
+    """Another machine may have that address by now, and would get the page's key."""
     ask(browser, "Hm ponder")
     browser.until(REASONED)
     browser.run("{ let now = Date.now(); Date.now = () => (now += 61_000) }")

@@ -58,7 +58,7 @@ def swarm(folder: Path, store: Store, folders: dict[str, Path]) -> Iterator[Any]
                 store.root,
                 memory={"budget_mb": 100},
                 engine={"threads": 1},
-                swarm={"discovery": "off", "name": "test", "neighbours": neighbours},
+                swarm={"discovery": "off", "neighbours": neighbours},
             )
             devices.append(device.start(UP, home))
             port = device.wait(lambda status: status["bus"]["broker_port"])["bus"]["broker_port"]

@@ -1,4 +1,4 @@
-"""Four daemons have their standbys on a slow disk. One is warm, and another stalls in mid-answer."""
+"""Four daemons have their standbys on a slow disk. One is warm, and one stalls in mid-answer."""
 
 import signal
 from pathlib import Path

@@ -23,7 +23,7 @@ from lab.network.lab import ROOT, running, send_command
 from lab.network.probe import connect, round_trips_s, stream
 
 REASON = missing()
-pytestmark = pytest.mark.skipif(REASON is not None, reason=REASON or "")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(REASON is not None, reason=REASON or "")]
 PORT = 4000
 FAST = Profile(Link(), 1e9, 9000)
 SLACK_S = 0.5
