@@ -25,8 +25,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 if "COELD_STORE" not in os.environ:  # as in scripts/test, and never the user's own store
     os.environ["COELD_STORE"] = str(Path(__file__).parents[1] / ".demo" / "store")
 
-SERIAL = "tests/broker/", "tests/installed/"
-"""These use mDNS, fixed ports or the swarm name "test", so they run one after the other."""
+SERIAL = "tests/broker/", "tests/installed/", "tests/netlab/"
+"""These run one after the other: they use mDNS, fixed ports, or labs that take the CPU first."""
 CLIENTS = "tests/clients/"
 """These share one daemon."""
 WITH_DAEMONS = (
@@ -34,7 +34,6 @@ WITH_DAEMONS = (
     CLIENTS,
     "tests/api/",
     "tests/faults/",
-    "tests/netlab/",
     "tests/promises/test_device.py",
 )
 QUICK = (
