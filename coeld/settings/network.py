@@ -67,6 +67,10 @@ class SwarmSettings(Struct, frozen=True):
     brokers_only: bool = True
     """true = brokers replace the embedded one. false = both at once: devices also find each other
     on the local network when the brokers are gone, at the price of more messages."""
+    home_assistant: bool = True
+    """true = publish this device's state for Home Assistant on swarm.brokers. These messages are
+    not encrypted, and name devices and models. false = publish none, and delete this device's
+    sensors there. A device's state can name the others, so set the same on all."""
     heartbeat_ms: Annotated[int, Meta(ge=50, le=60_000)] = 500
     """Milliseconds between this device's heartbeats. A shorter interval detects failures sooner and
     costs more messages."""

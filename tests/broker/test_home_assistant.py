@@ -2,7 +2,9 @@
 
 import asyncio
 import json
-from concurrent.futures import ThreadPoolExecutor
+import re
+import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,13 +14,19 @@ import pytest
 from coeld.settings.network import broker_at
 from coeld.trust import swarm_key
 from coeld.ui.cli import main
-from lab.daemons.agents import running, serving
+from lab.daemons.agents import ROOT, running, serving
 from lab.daemons.mosquitto import Mosquitto
 from tests.fakes.agents import Device
 from tests.fakes.bus import Station, eventually
 from tests.fakes.fake_model import install
 
 pytestmark = pytest.mark.broker
+
+OFTEN = (
+    "import runpy, coeld.agent.process as agent; agent.HOME_S = 0.1; "
+    "runpy.run_module('tests.fakes.run_agent', run_name='__main__')"
+)
+"""Runs a daemon that publishes ten times a second."""
 
 
 async def kept(port: int, topic: str) -> Any:
@@ -41,20 +49,56 @@ async def retained(port: int) -> list[str]:
         return topics
 
 
-def test_home_assistant_finds_a_device_and_its_values(tmp_path: Path) -> None:
+async def overheard(port: int, begin: Callable[[], object]) -> list[tuple[str, bytes]]:
+    """All new messages from `begin` on, until sensors are deleted and three heartbeats follow."""
+    async with asyncio.timeout(60), aiomqtt.Client("127.0.0.1", port) as client:
+        await client.subscribe("#")
+        begin()
+        heard, deleted, heartbeats = [], False, 0
+        while heartbeats < 3:
+            message = await anext(aiter(client.messages))
+            if not message.retain:
+                heard.append((topic := str(message.topic), message.payload))
+                deleted |= topic.endswith("/config")
+                heartbeats += deleted and "/all/" in topic
+        return heard
+
+
+def test_the_documented_access_list_serves_home_assistant_and_the_switch_hides_all_names(
+    tmp_path: Path,
+) -> None:
     install(tmp_path / "store")
-    broker = Mosquitto(tmp_path)
-    broker.start()
-    device = Device(tmp_path / "one", tmp_path / "store", swarm={"brokers": [broker.url]})
-    try:
-        with ThreadPoolExecutor(1) as pool, running(device):
-            values = pool.submit(asyncio.run, kept(broker.port, "coeld/home/+"))
-            me = device.wait(serving)["node"]["me"]
-            assert values.result()["devices"] == 1
+    rules = re.findall(r"(?m)^    (topic .+)", (ROOT / "docs/networking.md").read_text())
+    access = ["topic readwrite #", "user pi", *(rule.replace("SWARM", "test") for rule in rules)]
+    (tmp_path / "access").write_text("\n".join(access) + "\n")
+    broker = Mosquitto(tmp_path, f"allow_anonymous true\nacl_file {tmp_path}/access\nuser root")
+    key = swarm_key.SwarmKey("test", swarm_key.new_key())
+    command = sys.executable, "-c", OFTEN
+
+    def device_with(**swarm: bool) -> Device:
+        brokers = {"brokers": [broker.url.replace("//", "//pi:secret@")]}
+        settings = {"network": {"host": "localhost"}, "swarm": brokers | swarm}
+        return Device(tmp_path / "kitchen", tmp_path / "store", **settings)
+
+    device = device_with()
+    (device.folder / "state").mkdir()
+    swarm_key.write(device.folder / "state", key)
+    with broker:
+        with running(device, command=command):
+            status = device.wait(lambda now: serving(now) and now["bus"]["links"][0]["up"])
+            assert asyncio.run(kept(broker.port, "coeld/home/+"))["devices"] == 1
             sensor = asyncio.run(kept(broker.port, "homeassistant/sensor/+/config"))
-            assert (sensor["device"]["name"], sensor["state_topic"]) == ("one", f"coeld/home/{me}")
-    finally:
-        broker.stop()
+            assert sensor["device"]["name"] == "kitchen"
+            assert sensor["state_topic"] == f"coeld/home/{status['node']['me']}"
+        device = device_with(home_assistant=False)
+        try:
+            heard = asyncio.run(overheard(broker.port, lambda: device.start(command)))
+        finally:
+            device.kill()
+        assert asyncio.run(retained(broker.port)) == []
+    assert not re.search(rf"kitchen|\b{status['engine']['model']}\b", str(heard))
+    others = [(topic, data) for topic, data in heard if not topic.startswith("coeld/1/test/")]
+    assert others == [(topic, b"") for topic in dict(others)], "only deletions, once each"
 
 
 def test_states_are_not_retained_and_an_old_retained_one_is_deleted(tmp_path: Path) -> None:

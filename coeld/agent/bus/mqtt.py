@@ -157,14 +157,17 @@ class ControlBus:
 
     async def publish_home_assistant(self, topic: str, text: str) -> None:
         """Publish for Home Assistant on the user's brokers. Only discovery topics are retained: a
-        retained state would revive a dead device whenever Home Assistant restarts."""
-        retain = topic.endswith("/config")
+        retained state would revive a dead device whenever Home Assistant restarts. With
+        swarm.home_assistant off, this only deletes what a broker has retained, once."""
+        enabled = self._swarm.home_assistant
+        retain = enabled and topic.endswith("/config")
         for broker in self._brokers:
             if (link := self._links.get(broker[:2])) and link.up:
                 if not retain and (link.address, topic) not in self._cleared:
                     self._cleared.add((link.address, topic))
                     await link.publish(topic, b"", retain=True)
-                await link.publish(topic, text.encode(), retain)
+                if enabled:
+                    await link.publish(topic, text.encode(), retain)
 
     def introduce(self, address: Address) -> None:
         """Listen to the broker of a member whose id is not known yet."""
