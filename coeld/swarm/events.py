@@ -173,6 +173,7 @@ class StorageChecked(Event, frozen=True):
 
     read_only: bool = False
     damaged_file: str = ""
+    disk_full: bool = False
 
 
 class WeightsChecked(SlotEvent, frozen=True):

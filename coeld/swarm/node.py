@@ -261,8 +261,9 @@ class Node:
                 self.perception.advertise(updated(me, api_host=host, api_port=port))
             case NameClaimed(claim):
                 self.perception.advertise(updated(me, name_claim=claim))
-            case StorageChecked(read_only, path):
-                self.perception.advertise(updated(me, read_only=read_only, damaged_file=path))
+            case StorageChecked(read_only, path, full):
+                record = updated(me, read_only=read_only, damaged_file=path, disk_full=full)
+                self.perception.advertise(record)
             case CallFailed(node):
                 self.perception.membership.suspect(node, now)
             case ResourcesSampled(resources):

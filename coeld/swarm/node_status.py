@@ -141,6 +141,7 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
         disk_free_bytes=device.disk_free_bytes,
         offload_bytes=device.offload_bytes,
         read_only=device.read_only,
+        disk_full=device.disk_full,
         damaged_file=device.damaged_file,
         node=device.origin,
         coeld_version=device.coeld_version,

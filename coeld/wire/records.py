@@ -339,6 +339,8 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     api_host: Host = ""
     api_port: Port = 0
     """Clients reach its HTTP API at this address and port."""
+    disk_full: bool = False
+    """Less than its `device.disk_free_mb` is free."""
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""

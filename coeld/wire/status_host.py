@@ -97,6 +97,10 @@ class StorageStatus(Struct):
     read_only: str = ""
     """This folder is on a read-only disk."""
     damaged: list[DamageStatus] = []
+    full: str = ""
+    """This folder's disk has less free space than the reserve."""
+    reserve_bytes: int = 0
+    """This is `device.disk_free_mb`."""
 
 
 class PauseStatus(Struct):

@@ -61,6 +61,7 @@ class MemberStatus(Struct, kw_only=True):
     offload_bytes: int = 0
     read_only: bool = False
     damaged_file: str = ""
+    disk_full: bool = False
     node: NodeId
     coeld_version: str = ""
     gpu_name: str = ""

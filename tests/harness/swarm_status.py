@@ -46,7 +46,7 @@ def member(number: int, **fields: Any) -> dict[str, Any]:
         "node": f"{number:016x}", "name": f"raspberry-pi-in-the-attic-{number}", "status": "alive",
         "serving": 120, "narrow": 0, "memory_budget_bytes": 200, "cpu_load_percent": 100,
         "celsius": 61, "engine": True, "sparing": False, "failing": False, "opening": False,
-        "read_only": False, "damaged_file": "",
+        "read_only": False, "damaged_file": "", "disk_full": False,
     }  # fmt: skip
     return usual | fields
 
@@ -82,7 +82,7 @@ def swarm(*members: dict[str, Any], tokens: int = 0) -> dict[str, Any]:
             },
             "battery": None, "disk": {"free_bytes": 10**10, "read_mb_per_s": 0}, "gpus": [],
         },
-        "storage": {"read_only": "", "damaged": []},
+        "storage": {"read_only": "", "damaged": [], "full": "", "reserve_bytes": 0},
         "weights": {
             "fetching": "", "download": None, "error": "", "fetched_bytes": 0, "sent_bytes": 0,
         },
