@@ -88,7 +88,7 @@ class Parts:
         replica = self.members.replica
         self.table_route = self.members.replicate(me, self.reach.peer)
         self.models = Models(self.engine, self.node, self.weights, config, replica, self.deliver)
-        self.repair = SelfRepair(device.where, self.models.replication, self.deliver)
+        self.repair = SelfRepair(device.where, config, self.models.replication, self.deliver)
         self.queue = RequestQueue(
             self.models,
             self.engine,
@@ -169,5 +169,6 @@ def _engine_options(reach: Endpoint, me: NodeId, where: Places) -> EngineOptions
         credentials=str(reach.credentials.path) if reach.credentials else "",
         calibration=str(where.state_dir / "calibration.json"),
         budget_mb=config.memory.budget_mb,
+        disk_reserve_bytes=config.device.disk_reserve_bytes,
         **structs.asdict(config.engine),
     )

@@ -43,6 +43,7 @@ class LocalDevice:
         store, sensors = Store(self.where.store_dir), self.sensors
         if self.config.memory.offload:
             with contextlib.suppress(OSError):  # the store's users report the error
-                room = store.used_bytes() + free_bytes(store.root)
+                free = free_bytes(store.root) - self.config.device.disk_reserve_bytes
+                room = store.used_bytes() + max(0, free)
                 sensors.offload_bytes = min(room, self.config.device.disk_mb * 1_000_000 or room)
         sensors.disk_mb_per_s = read_mb_per_s(store.root)

@@ -75,7 +75,7 @@ class EngineClient:
         command: tuple[str, ...] = ENGINE_COMMAND,
     ) -> None:
         self._options, self._command = options, command
-        self.store = Store(Path(options.store_dir))
+        self.store = Store(Path(options.store_dir), options.disk_reserve_bytes)
         self.slots = [
             ModelClient(index, self.store, self._send, emit) for index in range(SLOTS_MAX)
         ]

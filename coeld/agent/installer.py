@@ -151,6 +151,7 @@ class Installer:
         log.info("installing %s from %s", installation.name, installation.source)
         order: dict[str, Any] = {
             "store": str(self._models.library.root),
+            "reserve_bytes": self._models.library.store_view().reserve_bytes,
             "source": installation.source,
         }
         order |= {"name": installation.name, "trusted": installation.is_trusted}

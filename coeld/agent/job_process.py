@@ -3,7 +3,8 @@
 `python -m coeld.agent.job_process FD` reads one order from that socket and answers with lines of
 JSON: any `progress`, then `done` or `error`. It is interrupted when the socket closes.
 
-    install   {store, name, source, trusted, socket}  progress {stage, completed, total}; done {}
+    install   {store, reserve_bytes, name, source, trusted, socket}
+              progress {stage, completed, total}; done {}
     predict   {store, status}  done {fits: {name: as in `coeld model list --json`}}
 """
 
@@ -101,7 +102,7 @@ def _main(fd: int) -> None:
     threading.Thread(
         target=_interrupt_when_closed, args=(link,), name="parent", daemon=True
     ).start()
-    store = Store(Path(order["store"]))
+    store = Store(Path(order["store"]), order.get("reserve_bytes", 0))
     try:
         if order["op"] == "install":
             result = _install(link, store, order)

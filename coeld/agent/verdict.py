@@ -122,6 +122,8 @@ def _impairments(status: DaemonStatus, now: float) -> Iterator[Verdict]:
         if link.external and not link.up and link.trouble:
             summary = f"The MQTT broker {link.host}:{link.port} cannot be used."
             yield Verdict("degraded", summary, _sentence(link.trouble))
+    if full := [one for one in present(status) if one.disk_full]:
+        yield _full_disk(status, full)
     if error := status.engine.load_trouble:
         yield _load_failure(status, "degraded", error)
     if failing := [one for one in present(status) if one.failing]:
@@ -153,6 +155,16 @@ def _storage_faults(status: DaemonStatus) -> Iterator[Verdict]:
         if one.damaged_file and one.node != status.node.me:
             summary = f"{one.damaged_file} on {_name(one)} is damaged."
             yield Verdict("degraded", summary, "Run `coeld doctor` there.")
+
+
+def _full_disk(status: DaemonStatus, devices: Sequence[MemberStatus]) -> Verdict:
+    where = f"in {status.storage.full}" if status.storage.full else "there"
+    return Verdict(
+        "degraded",
+        f"The card or disk of {_names(devices)} is full.",
+        f"Too little is free {where} to store more weights or cached prompts. Delete files or a "
+        "model (`coeld model rm NAME`), or lower device.disk_free_mb in agent.toml.",
+    )
 
 
 def _damaged_file(state: State, damage: DamageStatus) -> Verdict:

@@ -129,7 +129,8 @@ class OpenModel:
                 self.runner.gpu.calls += 1  # the GPU may have computed what earlier starts left
         folder = Path(options.calibration).with_name(disk_cache.FOLDER)
         if bytes_max := options.prefix_cache_disk_mb * 1_000_000:
-            self.kv.disk = disk_cache.DiskCache(self.kv, folder, bytes_max, identity)
+            reserve_bytes = options.disk_reserve_bytes
+            self.kv.disk = disk_cache.DiskCache(self.kv, folder, bytes_max, identity, reserve_bytes)
         else:
             shutil.rmtree(folder, ignore_errors=True)
 

@@ -29,7 +29,7 @@ from coeld.importing.quantize.transcoder import Transcoder
 from coeld.store.manifest import Manifest, parse_manifest
 from coeld.store.ngram_table import NgramTable
 from coeld.store.shape import BlobRef
-from coeld.store.staging import NothingToInstall
+from coeld.store.staging import NothingToInstall, Staging
 from coeld.store.store import Store, check_name
 from coeld.wire.demand import replaced_by_update
 
@@ -68,7 +68,9 @@ def import_checkpoint(
         if not plan.tied and "embedding" not in journal.parts:
             journal.parts.pop("head", None)  # an earlier release may have taken the model for tied
         written = sum(ref.bytes for refs in journal.parts.values() for ref in refs)
-        store.require_free(installed_bytes(checkpoint, precision) + len(words.json) - written)
+        # A reservation has allowed for a download that shrinks as the blobs grow.
+        if not (isinstance(store, Staging) and store.reserved):
+            store.require_free(installed_bytes(checkpoint, precision) + len(words.json) - written)
         ngrams = ngram_import(plan, precision)
         table = ngrams.run(store, journal, progress) if ngrams else None
         layers = _write_parts(store, plan, builder, words, table, journal, progress)

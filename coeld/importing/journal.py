@@ -15,6 +15,7 @@ class Journal:
     state, resuming needs no tensor that a download has already discarded."""
 
     def __init__(self, store: Store, key: str) -> None:
+        self._store = store
         self._path = store.partial / f"{key}.journal"
         self._state = store.partial / f"{key}.state.journal"
         self.parts: dict[str, list[BlobRef]] = {}
@@ -31,6 +32,7 @@ class Journal:
         self.parts[part] = refs
 
     def save_state(self, layers: int, state: bytes) -> None:
+        self._store.require_free(len(state))
         with disk_errors(self._path.parent):
             self._state.write_bytes(msgspec.msgpack.encode((layers, state, crc32(state))))
 

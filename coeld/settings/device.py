@@ -20,8 +20,9 @@ class DeviceSettings(Struct, frozen=True):
     $STATE_DIRECTORY/store under systemd, else ~/.local/share/coeld/store. For the service, run
     `sudo coeld service install` after changing it."""
     disk_free_mb: Megabytes = 2000
-    """Megabytes (10^6 bytes) that stay free on the store's disk. While more is free, this device
-    also stores weights that it does not serve, as a copy in case other devices fail."""
+    """Megabytes (10^6 bytes) that imports, downloads and the disk cache leave free, for keys, logs
+    and other programs. With less free, the verdict is `degraded`. While twice as much is free, this
+    device also stores weights that it does not serve, as a copy in case other devices fail."""
     battery_percent: Annotated[int, Meta(ge=0, le=100)] = 30
     """On a battery with less charge than this, the device takes only parts that no other can hold.
     Higher spares the battery more. 0 = never spare it."""
@@ -32,6 +33,10 @@ class DeviceSettings(Struct, frozen=True):
     """Megabytes (10^6 bytes) that the store may use. Above that, copies of weights that other
     devices serve are deleted, but never weights that this device needs or that no other serves. 0 =
     only disk_free_mb applies, and nothing is deleted."""
+
+    @property
+    def disk_reserve_bytes(self) -> int:
+        return self.disk_free_mb * 1_000_000
 
 
 class MemorySettings(Struct, frozen=True):

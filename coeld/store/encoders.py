@@ -174,10 +174,11 @@ class Encoders:
         return problems
 
     def stage(self, pieces: Iterable[bytes | memoryview]) -> BlobRef:
-        """Write a file for `save`; the caller holds the store's lock. Raises OSError."""
+        """Write a file for `save`; the caller holds the lock. Raises DiskFull, OSError."""
         path, digest = self._store.partial / "encoder.tmp", hashlib.sha256()
         with path.open("wb") as file:
             for piece in pieces:
+                self._store.require_free(len(piece))
                 digest.update(piece)
                 file.write(piece)
             file.flush()

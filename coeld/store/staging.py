@@ -35,7 +35,7 @@ class Staging(Store):
     """Presents the store as one import sees it. The caller holds the lock to change it."""
 
     def __init__(self, store: Store, name: str) -> None:
-        super().__init__(store.root)
+        super().__init__(store.root, store.reserve_bytes)
         self._store = store
         self._locked = True
         self.partial = store.partial / f"{check_name(name)}{IMPORT_SUFFIX}"
@@ -70,14 +70,8 @@ class Staging(Store):
     def reserve(self, peak_bytes: int) -> None:
         """Check the space for the whole import, less what it has already. Raises DiskFull."""
         self.peak_bytes = peak_bytes
-        super().require_free(peak_bytes - self.staged_bytes())
+        self.require_free(peak_bytes - self.staged_bytes())
         self.reserved = True
-
-    def require_free(self, wanted_bytes: int) -> None:
-        """Skips the check after `reserve`, which knows that a download shrinks as the blobs
-        grow."""
-        if not self.reserved:
-            super().require_free(wanted_bytes)
 
     def staged_bytes(self) -> int:
         blobs = self.listed_blobs(self.partial)

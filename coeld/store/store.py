@@ -122,8 +122,9 @@ def size_text(count: int) -> str:
 class Store:
     """Manages the models of one device. Creating the object touches nothing on disk."""
 
-    def __init__(self, root: Path) -> None:
-        self.root = root
+    def __init__(self, root: Path, reserve_bytes: int = 0) -> None:
+        """Weights and downloads leave `reserve_bytes` free on the disk."""
+        self.root, self.reserve_bytes = root, reserve_bytes
         self._blobs = root / "blobs"
         self._models = root / "models"
         self.partial = root / "partial"
@@ -132,7 +133,7 @@ class Store:
 
     def view(self, blobs: Path | None = None) -> "Store":
         """Returns an object with its own lock and cache, which still notices a vanished store."""
-        other = Store(self.root)
+        other = Store(self.root, self.reserve_bytes)
         other._blobs, other._seen = blobs or self._blobs, self._seen
         return other
 
@@ -373,12 +374,13 @@ class Store:
             ) from exc
 
     def require_free(self, wanted_bytes: int) -> None:
-        """Raises DiskFull unless that much can be written."""
-        free = free_bytes(self.root)
-        if free < wanted_bytes:
+        """Raises DiskFull unless that much can be written without using the reserve."""
+        free, reserve = free_bytes(self.root), self.reserve_bytes
+        if wanted_bytes > 0 and (missing := wanted_bytes + reserve - free) > 0:
+            kept = f", and device.disk_free_mb keeps {size_text(reserve)} free" if reserve else ""
             raise DiskFull(
                 f"not enough room in {self.root}: {wanted_bytes} bytes are needed, {free} are "
-                f"free. Free {size_text(wanted_bytes - free)} by removing models or other files, "
+                f"free{kept}. Free {size_text(missing)} by removing models or other files, "
                 "or move the store to a larger disk (device.store_dir)."
             )
 
@@ -389,6 +391,7 @@ class Store:
         damaged. Raises DiskFull."""
         ref = BlobRef(pieces_sha256(pieces), sum(map(len, pieces)), tensors or {})
         if not self.read(ref):
+            self.require_free(ref.bytes)
             self._write(self.blob_path(ref), pieces)
         return ref
 

@@ -58,8 +58,6 @@ def threads_of(args: argparse.Namespace) -> int:
 
 def store_of(args: argparse.Namespace) -> Store:
     """Returns `--store`, or the store of a daemon with this configuration. Raises ConfigError."""
-    if args.store:
-        return Store(args.store)
     named = getattr(args, "config", None)
     try:
         config = load(named)
@@ -67,8 +65,9 @@ def store_of(args: argparse.Namespace) -> Store:
         if named:
             raise
         print(f"coeld: ignoring the configuration: {exc}", file=sys.stderr)
-        return Store(default_store())
-    return Store(places(config).store_dir if config.device.store_dir else default_store())
+        config = Config()
+    root = args.store or (places(config).store_dir if config.device.store_dir else default_store())
+    return Store(root, config.device.disk_reserve_bytes)
 
 
 def store_option(args: argparse.Namespace, store: Store) -> str:

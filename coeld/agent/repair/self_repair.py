@@ -20,10 +20,11 @@ from coeld.agent.tasks import aligned_delay_s, wait_at_most
 from coeld.agent.verdict import DAMAGED
 from coeld.errors import ModelError
 from coeld.host.places import Places
+from coeld.settings.config import Config
 from coeld.state_files import SPARE_SUFFIX
 from coeld.store.folders import is_read_only
 from coeld.store.integrity.scrub import abandoned_transfers, remove_leftovers, scrub_weights
-from coeld.store.store import Store
+from coeld.store.store import Store, free_bytes
 from coeld.swarm.events import Event, StorageChecked
 from coeld.wire.records import PATH_CHARS_MAX
 from coeld.wire.status_host import DamageStatus, StorageStatus
@@ -38,6 +39,8 @@ SCRUB_BYTES_PER_S: Final = 10e6
 """A routine scrub leaves most of a memory card's bandwidth to requests."""
 LEFTOVER_S: Final = 24 * 3600.0
 """An interrupted transfer can be resumed for this long."""
+STATE_BYTES: Final = 1_000_000
+"""A disk with less room than this is full, whatever its reserve."""
 
 log = logging.getLogger(__name__)
 
@@ -46,20 +49,24 @@ class SelfRepair:
     """Works while `run` runs."""
 
     def __init__(
-        self, where: Places, replication: Replication, emit: Callable[[Event], None]
+        self, where: Places, config: Config, replication: Replication, emit: Callable[[Event], None]
     ) -> None:
+        self._reserve_bytes = config.device.disk_reserve_bytes
+        self._has_disk_cache = bool(config.engine.prefix_cache_disk_mb)
         self._state_dir, self._store_dir = where.state_dir, where.store_dir
         self._replication, self._emit = replication, emit
         self._damaged: list[Damage] = []
         self._read_only = ""
         """This folder is on a read-only disk."""
+        self._full = ""
+        """This folder is on a full disk."""
         self._reported = StorageChecked()
         self._damage_seen = asyncio.Event()
         self._last_load_error = ""
 
     def status(self) -> StorageStatus:
         damaged = [DamageStatus(*each) for each in self._unrepaired()]
-        return StorageStatus(read_only=self._read_only, damaged=damaged)
+        return StorageStatus(self._read_only, damaged, self._full, self._reserve_bytes)
 
     def load_failed(self, error: str) -> None:
         """Starts a scrub if the engine has met damage that it had not met before."""
@@ -79,11 +86,23 @@ class SelfRepair:
         while True:
             folders = self._state_dir, self._store_dir
             self._read_only = str(next(filter(is_read_only, folders), ""))
+            self._full = self._full_folder()
             if (stamps := self._stamps()) != checked or time.monotonic() >= retry_at_s:
                 checked, is_complete = stamps, await self._check_small_files()
                 retry_at_s = float("inf") if is_complete else time.monotonic() + RETRY_S
             self._report()
             await asyncio.sleep(aligned_delay_s(POLL_S))
+
+    def _full_folder(self) -> str:
+        """The state directory may be on a disk of its own, which needs the reserve only if the
+        disk cache writes there."""
+        cache_reserve = self._reserve_bytes if self._has_disk_cache else 0
+        reserves = (self._store_dir, self._reserve_bytes), (self._state_dir, cache_reserve)
+        for folder, reserve in reserves:
+            with contextlib.suppress(OSError):  # the library reports an unreadable store
+                if free_bytes(folder) < max(reserve, STATE_BYTES) and not is_read_only(folder):
+                    return str(folder)
+        return ""
 
     def _stamps(self) -> dict[str, int]:
         """Returns the times of change of state files, manifests and embedding models' folders."""
@@ -123,7 +142,8 @@ class SelfRepair:
     def _report(self) -> None:
         path = next((each.path for each in self._unrepaired()), "")
         printable = "".join(filter(str.isprintable, path))[-PATH_CHARS_MAX:]
-        if (report := StorageChecked(bool(self._read_only), printable)) != self._reported:
+        report = StorageChecked(bool(self._read_only), printable, bool(self._full))
+        if report != self._reported:
             self._reported = report
             self._emit(report)
 

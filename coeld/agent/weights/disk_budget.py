@@ -20,8 +20,8 @@ from coeld.store.shape import BlobRef
 from coeld.store.store import Store, free_bytes
 from coeld.swarm.update.disk import StoredBlob, Wanted
 
-RESERVE_BYTES: Final = 64 << 20
-"""Every download leaves this much free on the disk."""
+MARGIN_BYTES: Final = 64 << 20
+"""Downloads stop this far before the reserve, so that a growing log does not use it at once."""
 DELETE_BATCH: Final = 16
 """A thread deletes this many files at a time. A shutdown waits for one batch."""
 
@@ -36,24 +36,23 @@ class DiskBudget:
         store: Store,
         index: BlobIndex,
         limit_bytes: int,
-        spare_bytes: int,
         wanted: Callable[[], Wanted],
     ) -> None:
-        """The store may take `limit_bytes`, or any amount if that is 0. Optional copies leave
-        `spare_bytes` free on the disk."""
+        """The store may take `limit_bytes`, or any amount if that is 0."""
         self._store = store
         self._index = index
         self.limit_bytes = limit_bytes
-        self._spare_bytes = spare_bytes
         self._wanted = wanted
         self._rng = Random()
         self.deleted_bytes = 0
         self.deleting: frozenset[str] = frozenset()
         """These blobs, by sha256, are being deleted and must not be loaded."""
 
-    async def room_bytes(self) -> int:
-        """Return the space that is available for optional copies."""
-        free = free_bytes(self._store.root) - max(self._spare_bytes, RESERVE_BYTES)
+    async def room_bytes(self, optional: bool = False) -> int:
+        """Return the space that is available without deleting anything. Optional copies leave the
+        reserve free twice, so that the weights which this device needs later still fit."""
+        kept_bytes = self._store.reserve_bytes * (2 if optional else 1) + MARGIN_BYTES
+        free = free_bytes(self._store.root) - kept_bytes
         if not self.limit_bytes:
             return free
         return min(free, self.limit_bytes - await asyncio.to_thread(self._store.used_bytes))
@@ -61,7 +60,7 @@ class DiskBudget:
     async def require(self, size_bytes: int) -> None:
         """Make sure that a download fits both the budget and the disk. Raises DiskFull."""
         await self.make_room(size_bytes)
-        self._store.require_free(size_bytes + RESERVE_BYTES)
+        self._store.require_free(size_bytes + MARGIN_BYTES)
 
     async def make_room(self, more_bytes: int) -> None:
         """Delete copies until that much fits the budget. Raises DiskFull if too few may go."""

@@ -123,7 +123,7 @@ class Downloader:
         """Fetch a random batch of blobs that nothing waits for. Returns False if there are none,
         or there is no room for them."""
         self._rng.shuffle(refs)
-        batch = first_batch(refs, await self._budget.room_bytes())
+        batch = first_batch(refs, await self._budget.room_bytes(optional=True))
         if not batch:
             return False
         what = f"the rest of {manifest.name}"

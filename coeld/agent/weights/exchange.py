@@ -270,11 +270,16 @@ class _FetchQueue:
         self, ref: BlobRef, offset: int, blob: ChecksumWriter, connection: HttpConnection
     ) -> None:
         """Writes in a thread: a disk that is slower than the link must not delay heartbeats."""
+
+        def write(piece: bytes, left_bytes: int) -> None:
+            self.store.require_free(left_bytes)  # other writers share the disk
+            blob.write(piece)
+
         await connection.request(f"/blobs/{ref.sha256}", ref.bytes - offset, offset)
         while offset < ref.bytes:
             piece = await connection.read(WINDOW_BYTES if self.rate.bytes_per_s else CHUNK_BYTES)
             if not piece:
                 raise ConnectionError("its blob is shorter than it should be")
-            await asyncio.to_thread(blob.write, piece)
+            await asyncio.to_thread(write, piece, ref.bytes - offset)
             await self.rate.take(len(piece))
             offset += len(piece)

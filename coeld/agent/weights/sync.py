@@ -87,14 +87,13 @@ class ModelSync:
         name: str,
         incoming: Rate,
         disk_bytes: int,
-        spare_bytes: int,
         holders: Releases,
         releases: Releases,
         wanted: Callable[[], Wanted],
         load: Callable[[Sequence[Lot], LotForm], None],
         emit: Callable[[SlotEvent], None],
     ) -> None:
-        """`disk_bytes` and `spare_bytes` configure the DiskBudget. `holders` lists the versions on
+        """`disk_bytes` configures the DiskBudget. `holders` lists the versions on
         other devices' disks, and `releases` those that are complete."""
         self._store = store
         self._name = name
@@ -106,7 +105,7 @@ class ModelSync:
         self._ordered = asyncio.Event()
         self._jobs: dict[_SyncJob, _JobState] = {}
         self._index = BlobIndex(store)
-        self.budget = DiskBudget(store, self._index, disk_bytes, spare_bytes, wanted)
+        self.budget = DiskBudget(store, self._index, disk_bytes, wanted)
         self._downloader = Downloader(
             store, name, incoming, self.budget, holders, preempted=lambda: bool(self._orders)
         )

@@ -99,7 +99,6 @@ class Transfers:
             client.name,
             self.incoming,
             self._device.disk_mb * 1_000_000,
-            self._device.disk_free_mb * 1_000_000,
             lambda name: self._peers(name, self._node.holders(name)),
             lambda name: self._peers(name, self._node.releases(name)),
             lambda: self._node.slots[client.index].wanted_on_disk(),

@@ -34,6 +34,7 @@ from coeld.engine.memory.copies import PIECE_BYTES
 from coeld.engine.memory.kv_cache import KVCache
 from coeld.engine.memory.page import Copy, Prefix
 from coeld.engine.memory.page_format import ShardSet
+from coeld.store.store import free_bytes
 
 FOLDER: Final = "prefix-cache"
 ALLOWANCE: Final = "allowance"
@@ -45,6 +46,8 @@ STUCK_S: Final = 5.0
 """While a read takes longer than this, the cache offers nothing."""
 TRIM_PARTS: Final = 16
 """The folder is measured whenever one part in so many of its limit has been written."""
+RESERVE_FACTOR: Final = 1.1
+"""The cache stops short of the disk's reserve, so that a growing log does not use it at once."""
 CHECKPOINT_BITS: Final = 6
 """Of the checkpoints whose positions agree in so many leading bits, only the first is written. Each
 turn adds a large one, and this loses at most 3 % of a conversation."""
@@ -72,10 +75,14 @@ class DiskCache:
     """Keeps at most `bytes_max`, least recently used first out, and writes at most as many per day.
     It is thread-safe. Its own thread runs while there is something to write."""
 
-    def __init__(self, kv: KVCache, root: Path, bytes_max: int, identity: str) -> None:
+    def __init__(
+        self, kv: KVCache, root: Path, bytes_max: int, identity: str, reserve_bytes: int = 0
+    ) -> None:
         """Read the index, and bring `kv` to the epoch of the files. `identity` names the model's
-        hash, the numerics version and the kernels."""
+        hash, the numerics version and the kernels. The cache shrinks to keep `reserve_bytes` free
+        on the disk."""
         self._kv, self._root, self._bytes_max = kv, root, bytes_max
+        self._kept_free_bytes = int(reserve_bytes * RESERVE_FACTOR)
         self._model = _hash(identity.encode())
         self._header_bytes = kv.formats[16].shards.size // 8 + 1
         self._changed = threading.Condition()
@@ -236,10 +243,16 @@ class DiskCache:
                 shards &= ~(_stored(epoch, earlier) & fmt.state_shards)
         for some in fmt.split(shards, PIECE_BYTES):
             size = self._header_bytes + fmt.packed_bytes(some) + CRC_BYTES
-            if self._closed or epoch is not self._epoch or not self._spend(size):
+            if self._closed or epoch is not self._epoch or size > self._bytes_max:
+                return
+            if size > self._disk_room_bytes():
+                self._trim(size)
+                if size > self._disk_room_bytes():
+                    raise OSError(f"{self._root} has no room beside device.disk_free_mb")
+            if not self._spend(size):
                 return
             if size > self._room_bytes:
-                self._trim(max(size, self._bytes_max // TRIM_PARTS))
+                self._trim(size)
             self._room_bytes -= size
             if copy := self._kv.copies.read(prefix, some):
                 self._write(epoch, prefix, copy)
@@ -274,8 +287,12 @@ class DiskCache:
         os.utime(path, (empty_s, empty_s))
         return True
 
-    def _trim(self, room_bytes: int) -> None:
-        """Delete the least recently used files of all models until this much is free."""
+    def _disk_room_bytes(self) -> int:
+        return free_bytes(self._root) - self._kept_free_bytes
+
+    def _trim(self, wanted_bytes: int) -> None:
+        """Delete the least recently used files of all models, until this much fits both the limit
+        and the disk."""
         files = []
         for folder in _list(self._root):
             if re.fullmatch("[0-9a-f]{64}", folder.name):  # a page of an older numerics version
@@ -284,10 +301,11 @@ class DiskCache:
                 with contextlib.suppress(FileNotFoundError):
                     found = path.stat()
                     files.append((found.st_mtime_ns, found.st_size, path))
-        total = room_bytes
+        limit = min(self._bytes_max, sum(size for _, size, _ in files) + self._disk_room_bytes())
+        total = room_bytes = max(wanted_bytes, limit // TRIM_PARTS) if wanted_bytes else 0
         for _used_ns, size, path in sorted(files, reverse=True):
             total += size
-            if total > self._bytes_max:
+            if total > limit:
                 self._forget(path)
                 path.unlink(missing_ok=True)
         self._room_bytes = room_bytes

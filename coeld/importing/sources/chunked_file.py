@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 
 from coeld.importing.sources.hub_client import HubFile, Repository
+from coeld.store.staging import Staging
 
 CHUNK_BYTES: Final = 8 << 20
 TAIL_BYTES: Final = 64
@@ -27,9 +28,10 @@ def chunks_of(offset: int, length: int) -> range:
 
 
 class ChunkedFile:
-    """The methods raise FetchFailed, BadChecksum and OSError."""
+    """The methods raise FetchFailed, BadChecksum, DiskFull and OSError."""
 
-    def __init__(self, repository: Repository, file: HubFile, parent: Path) -> None:
+    def __init__(self, repository: Repository, file: HubFile, staging: Staging) -> None:
+        self._staging, parent = staging, staging.downloads.resolve()
         self._repository, self._file, self.size = repository, file, file.size
         address = f"{repository.title}/{file.path}".encode()
         self.folder = parent / (file.sha256 or hashlib.sha256(address).hexdigest())
@@ -129,6 +131,8 @@ class ChunkedFile:
                 received(len(piece))
 
     def _append(self, at: int, piece: bytes) -> None:
+        if self._staging.reserved:  # before that, headers are read to learn how much is needed
+            self._staging.require_free(len(piece))
         for index in chunks_of(at, len(piece)):
             start = index * CHUNK_BYTES - at
             with self._path(index).open("ab") as chunk:

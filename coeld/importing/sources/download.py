@@ -44,7 +44,7 @@ class Download(Files):
         if cached := self._repository.cached(file):
             self._cached[path] = cached
         else:
-            self._remote[path] = ChunkedFile(self._repository, file, self.folder.parent)
+            self._remote[path] = ChunkedFile(self._repository, file, self._staging)
         return path
 
     def keep(self, paths: Collection[Path]) -> None:

@@ -55,7 +55,10 @@ def run(args: argparse.Namespace) -> None:
     if args.text and not question.strip():
         raise BadRequest("The question is empty: write one, or leave it out to chat.")
     status = daemon_status(socket_of(args))
-    store = Store(Path(status.agent.store_dir)) if status and not args.store else store_of(args)
+    if status and not args.store:
+        store = Store(Path(status.agent.store_dir), status.storage.reserve_bytes)
+    else:
+        store = store_of(args)
     args.model = _installed(args, store, status)
     with _daemon(args, store) as args.socket:
         if question.strip():

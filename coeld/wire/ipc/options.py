@@ -23,6 +23,8 @@ class EngineOptions(EngineSettings, frozen=True, kw_only=True):
     port: int
     """The data path listens here; 0 picks a free port."""
     budget_mb: int = 0
+    disk_reserve_bytes: int = 0
+    """Weights and caches leave this much free on their disks."""
     calibration: str
     """This file keeps the measured speeds; the prefix cache lies beside it."""
     credentials: str = ""

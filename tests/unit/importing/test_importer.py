@@ -288,7 +288,7 @@ def test_a_disk_that_fills_up_during_the_import_leaves_no_model_and_can_go_on(
                 while file.write(bytes(4096)):
                     pass
 
-    with pytest.raises(DiskFull, match=r"the disk is full.*bytes are free"):
+    with pytest.raises(DiskFull, match=r"not enough room.*, 0 are free"):
         import_file(store, tiny_gguf, "tiny", fill)
     assert store.names() == []
     assert list(store.partial.glob("*.tmp")) == []

@@ -46,7 +46,7 @@ def run(device: Device, model, *steps) -> None:
 
 def test_a_large_disk_takes_the_table_and_a_deleted_part_again(tmp_path, model) -> None:
     store, manifest = model
-    device, parts = Device(tmp_path, "qwen4", spare_bytes=0), manifest.ngram_table.parts
+    device, parts = Device(tmp_path, "qwen4", copies=True), manifest.ngram_table.parts
     with_trunk(device, store, manifest)
     everything = (1 << len(parts)) - 1
     device.swarm = Wanted((), (), {}, table=TableCopies("me", {"importer": everything}))
@@ -60,7 +60,7 @@ def test_a_large_disk_takes_the_table_and_a_deleted_part_again(tmp_path, model) 
 
 def test_a_small_disk_takes_only_parts_with_one_copy_until_it_is_full(tmp_path, model) -> None:
     store, manifest = model
-    device, parts = Device(tmp_path, "qwen4", spare_bytes=0), manifest.ngram_table.parts
+    device, parts = Device(tmp_path, "qwen4", copies=True), manifest.ngram_table.parts
     with_trunk(device, store, manifest)
     limit = device.weights.budget.limit_bytes = device.store.used_bytes() + 3 * parts[0].bytes
     everything, rare = (1 << len(parts)) - 1, 0b111110
@@ -75,7 +75,7 @@ def test_a_store_above_its_budget_deletes_parts_that_others_have(tmp_path, model
     store, manifest = model
     parts, own = manifest.ngram_table.parts, linked(store, tmp_path / "own")
     limit = own.used_bytes() - 2 * parts[0].bytes
-    device = Device(own.root, "qwen4", spare_bytes=0, disk_bytes=limit)
+    device = Device(own.root, "qwen4", copies=True, disk_bytes=limit)
     copies = TableCopies("me", dict.fromkeys(("me", "b", "c"), (1 << len(parts)) - 1))
     device.open, device.swarm = manifest.demand(), Wanted((), (), {}, table=copies)
     run(device, model, lambda: own.used_bytes() <= limit)

@@ -62,7 +62,7 @@ async def against(device: Device, store: Store, check: Callable[[], object]) -> 
 def test_a_newer_version_of_another_device_is_fetched_and_then_ready(
     tmp_path, two_versions
 ) -> None:
-    device = device_with(two_versions, tmp_path / "d", spare_bytes=0)
+    device = device_with(two_versions, tmp_path / "d", copies=True)
     asyncio.run(against(device, two_versions, reaches(device, RolloutProgress.READY)))
     assert reported(device) == [(2, RolloutProgress.FETCHING), (2, RolloutProgress.READY)]
     assert [manifest.version for manifest in device.store.versions("tiny")] == [1, 2]
@@ -99,7 +99,7 @@ def test_a_manifest_that_nobody_hands_out_is_told_until_somebody_does(
     tmp_path, two_versions, caplog, monkeypatch
 ) -> None:
     monkeypatch.setattr(sync, "PATIENCE_S", 0.05)
-    device = device_with(two_versions, tmp_path / "d", spare_bytes=0)
+    device = device_with(two_versions, tmp_path / "d", copies=True)
     second = two_versions.manifest("tiny")
 
     async def main() -> None:

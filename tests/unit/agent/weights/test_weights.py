@@ -12,10 +12,10 @@ from coeld.agent.http_client import HttpPeer
 from coeld.agent.weights import exchange, sync
 from coeld.agent.weights.rate import Rate
 from coeld.agent.weights.sync import ModelSync
-from coeld.errors import FetchFailed
+from coeld.errors import DiskFull, FetchFailed
 from coeld.ids import Lot
 from coeld.sizing.facts import ModelDemand
-from coeld.store.store import Store
+from coeld.store.store import Store, free_bytes
 from coeld.swarm.events import Event, LoadFailed
 from coeld.swarm.update.disk import Wanted
 from coeld.wire.records import Release
@@ -34,9 +34,10 @@ class Device:
     """A ModelSync over a store of its own, with what it tells engine and node."""
 
     def __init__(
-        self, root: Path, wanted: str = "tiny", spare_bytes: int = 1 << 60, disk_bytes: int = 0
+        self, root: Path, wanted: str = "tiny", copies: bool = False, disk_bytes: int = 0
     ) -> None:
-        self.store = Store(root)
+        """Unless it `copies`, the disk has its reserve free, but not twice."""
+        self.store = Store(root, 0 if copies else free_bytes(root) * 3 // 4)
         self.holders: list[tuple[Release, HttpPeer]] = []
         self.releases: list[tuple[Release, HttpPeer]] = []
         self.loaded: list[tuple[Lot, ...]] = []
@@ -48,7 +49,6 @@ class Device:
             wanted,
             Rate(0),
             disk_bytes,
-            spare_bytes,
             lambda _name: self.holders,
             lambda _name: self.releases,
             lambda: self.swarm,
@@ -170,7 +170,7 @@ def test_a_copy_that_was_damaged_and_removed_follows_again(
     tmp_path, tiny_store, tiny, monkeypatch
 ) -> None:
     monkeypatch.setattr(sync, "COLLECT_S", 0.02)
-    device, lost = Device(tmp_path, spare_bytes=0), tiny.experts[1][5]
+    device, lost = Device(tmp_path, copies=True), tiny.experts[1][5]
     with_trunk(device, tiny_store, tiny)
 
     async def main() -> None:
@@ -218,7 +218,7 @@ def test_orders_of_an_engine_that_has_gone_are_forgotten(tmp_path, tiny_store, t
 
 
 def test_with_room_to_spare_everything_follows(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path, spare_bytes=0)
+    device = Device(tmp_path, copies=True)
     with_trunk(device, tiny_store, tiny)
 
     async def main() -> None:
@@ -358,7 +358,7 @@ def test_what_only_one_other_device_serves_is_copied_first_and_the_budget_is_kep
 ) -> None:
     needed = sum(ref.bytes for ref in tiny.trunk_blobs() + tiny.text_blobs())
     layer = sum(ref.bytes for ref in tiny.experts[0])
-    device = Device(tmp_path, spare_bytes=0, disk_bytes=needed + layer + 1000)
+    device = Device(tmp_path, copies=True, disk_bytes=needed + layer + 1000)
     with_trunk(device, tiny_store, tiny)
     lots = tiny.demand().lots()
     device.swarm = Wanted(frozenset(), (), {lot: 1 if lot.layer == 1 else 2 for lot in lots})
@@ -375,7 +375,7 @@ def test_what_only_one_other_device_serves_is_copied_first_and_the_budget_is_kep
 
 
 def test_a_load_order_preempts_the_background_copy(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path, spare_bytes=0)
+    device = Device(tmp_path, copies=True)
     with_trunk(device, tiny_store, tiny)
     lots, present = tuple(tiny.demand().lots()[:5]), []
     device.weights._load = lambda *_: present.extend(filter(device.store.has, tiny.expert_blobs()))
@@ -397,7 +397,7 @@ def test_a_load_order_preempts_the_background_copy(tmp_path, tiny_store, tiny) -
 
 
 def test_a_small_store_is_not_filled_with_undeletable_copies(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path, spare_bytes=0, disk_bytes=sum(r.bytes for r in tiny.blobs()) - 1)
+    device = Device(tmp_path, copies=True, disk_bytes=sum(r.bytes for r in tiny.blobs()) - 1)
     with_trunk(device, tiny_store, tiny)
     device.swarm = Wanted(frozenset(), (), dict.fromkeys(LOTS, 2))
 
@@ -412,7 +412,7 @@ def test_a_small_store_is_not_filled_with_undeletable_copies(tmp_path, tiny_stor
 
 
 def test_no_copy_is_fetched_while_a_holder_lacks_its_share(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path, spare_bytes=0)
+    device = Device(tmp_path, copies=True)
     with_trunk(device, tiny_store, tiny)
     lots = tiny.demand().lots()
     device.swarm = Wanted({*lots[:3]}, {*lots[3:6]}, {}, settled=False)
@@ -428,7 +428,7 @@ def test_no_copy_is_fetched_while_a_holder_lacks_its_share(tmp_path, tiny_store,
 
 
 def test_claimed_lots_are_prefetched_before_any_copy(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path, spare_bytes=0)
+    device = Device(tmp_path, copies=True)
     with_trunk(device, tiny_store, tiny)
     device.swarm = Wanted(frozenset(LOTS), (), {Lot(1, 0): 1})
 
@@ -440,3 +440,16 @@ def test_claimed_lots_are_prefetched_before_any_copy(tmp_path, tiny_store, tiny)
     asyncio.run(main())
     here = [*filter(device.store.has, tiny.expert_blobs())]
     assert here == [tiny.experts[layer][expert] for layer, expert in LOTS]
+
+
+def test_a_transfer_outside_the_budget_keeps_the_reserve_too(tmp_path, tiny_store, tiny) -> None:
+    """Repairs and embedding models are fetched like this."""
+    store = Store(tmp_path, 1 << 60)
+
+    async def main() -> None:
+        async with holding(tiny_store) as (holder, _server):
+            with pytest.raises(DiskFull, match=r"device\.disk_free_mb keeps"):
+                await exchange.fetch(store.view(), tiny.blobs(), [holder], Rate(0))
+
+    asyncio.run(main())
+    assert store.used_bytes() == 0

@@ -22,6 +22,7 @@ from coeld.errors import (
 )
 from coeld.importing.sources import chunked_file, download, hub_client
 from coeld.importing.sources.hub import fetch_config
+from coeld.settings.device import DeviceSettings
 from coeld.store import store as store_module
 from coeld.store.folders import tree_bytes
 from coeld.store.manifest import Manifest
@@ -306,8 +307,19 @@ def test_disk_space_is_checked_first_and_counts_what_is_here(hub, store, monkeyp
     assert hub.weight_bytes() < HEADERS_BYTES
     assert_clean(store)
     disk = int(str(caught.value).partition(" bytes are needed")[0].split()[-1]) + HEADERS_BYTES
+    disk += DeviceSettings().disk_reserve_bytes
     interrupt_import(store, SOURCE)
     assert add(store, SOURCE)
+
+
+def test_a_download_stops_when_another_program_has_used_the_room(hub, store, monkeypatch) -> None:
+    reserve = DeviceSettings().disk_reserve_bytes
+    monkeypatch.setattr(install, "socket_of", lambda _: store.root / "no.sock")
+    free = iter([2 * reserve])  # for the check before the download
+    monkeypatch.setattr(store_module, "free_bytes", lambda _: next(free, reserve))
+    with pytest.raises(DiskFull, match=r"device\.disk_free_mb keeps"):
+        add(store, SOURCE)
+    assert tree_bytes(store.root) < HEADERS_BYTES
 
 
 @pytest.mark.parametrize(("tag", "says"), [("family", "mamba"), ("tokenizer", "unheard-of")])
