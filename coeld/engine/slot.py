@@ -226,7 +226,8 @@ class EngineSlot:
         folder = Path(self._options.calibration).with_name("pruning")
         self.jobs.pruner = Pruner(model, folder, self._report_pruning)
         path = folder.with_name(disk_cache.FOLDER) / "conversations" / f"{manifest.hash}.json"
-        recall = Recall(path if self._options.prefix_cache_disk_mb else None)
+        reserve_bytes = self._options.disk_reserve_bytes
+        recall = Recall(path if self._options.prefix_cache_disk_mb else None, reserve_bytes)
         self.jobs.turns = TurnTracker(model.text, recall, model.kv.has_state)
 
     def _read_model(self, manifest: Manifest) -> OpenModel:

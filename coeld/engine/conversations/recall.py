@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from coeld.host.small_files import read_cached, write_cached
+from coeld.store.store import free_bytes
 from coeld.wire.images import with_notes
 from coeld.wire.requests import GenerationRequest, Message
 
@@ -35,8 +36,10 @@ class Recall:
     """Belongs to the scheduler's thread, except for saving. The least recently used entries go
     first."""
 
-    def __init__(self, path: Path | None = None) -> None:
-        """With a `path`, the entries survive a restart, as the pages in the disk cache do."""
+    def __init__(self, path: Path | None = None, reserve_bytes: int = 0) -> None:
+        """With a `path`, the entries survive a restart, as the pages in the disk cache do. They
+        are saved only while the disk has `reserve_bytes` free beside them."""
+        self._reserve_bytes = reserve_bytes
         self._path, self._changed, self._save_due_s = path, False, 0.0
         self._dates_s: dict[str, float] = {}
         self._spellings: dict[str, tuple[str, ...]] = {}
@@ -83,10 +86,14 @@ class Recall:
     def save(self) -> None:
         if self._path is not None and self._changed:
             self._changed, self._save_due_s = False, time.monotonic() + SAVE_INTERVAL_S
+            entries = self._dates_s.copy(), self._spellings.copy()
             with suppress(OSError):
+                if free_bytes(self._path) < self._reserve_bytes + len(json.dumps(entries)):
+                    self._changed = True
+                    return
                 for folder in reversed(self._path.parents[:2]):
                     folder.mkdir(0o700, exist_ok=True)
-            write_cached(self._path, FORMAT, (self._dates_s.copy(), self._spellings.copy()))
+            write_cached(self._path, FORMAT, entries)
 
 
 def digests(ask: GenerationRequest, *more: Message) -> Iterator[str]:
