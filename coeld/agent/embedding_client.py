@@ -17,6 +17,8 @@ KEEP_ALIVE_S: Final = 300.0
 """A model stays open this long unless a request sets another time. Opening takes a second."""
 TEXTS_MAX: Final = 2048
 """One request may have this many texts, as at OpenAI."""
+VALUES_MAX: Final = 1 << 21
+"""The vectors of one request may have this many values in all."""
 
 
 class EncoderRequest(Struct, frozen=True):

@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from coeld.agent.embedding_client import TEXTS_MAX, EncoderRequest
+from coeld.agent.embedding_client import TEXTS_MAX, VALUES_MAX, EncoderRequest
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.model_client import ModelClient
 from coeld.agent.models import Models
@@ -134,15 +134,14 @@ class RequestQueue:
 
     async def embed(self, model: Installed, order: EncoderRequest) -> Embedded:
         """Run an embedding model or a reranker, or a chat model in its place. Raises CoeldError."""
-        if len(order.texts) > TEXTS_MAX:
-            param = "documents" if model.kind == "reranker" else "input"
-            raise BadRequest(f"{param} has more than {TEXTS_MAX} texts: send it in parts.", param)
+        _check_texts(model, order, model.dimensions)
         progress = EmbeddingProgress(model.name, len(order.texts), time.monotonic)
         with self._followed(progress):
             if model.dimensions:
                 found = await self._models.embeddings.embed(model, order)
             else:
                 async with self.using(model.name, order.keep_alive_s) as client:
+                    _check_texts(model, order, client.model.hidden if client.model else 0)
                     texts = [text or " " for text in order.texts]
                     found = await client.embed(texts, order.truncate)
             progress.finish(found)
@@ -288,3 +287,11 @@ class RequestQueue:
         if overdue_s > (OPENING_S if slot.swarm and slot.swarm.opening else STALL_S):
             text = f"Loading {waiter.name} makes no progress: see coeld status, and ask again."
             raise NotCovered(text)
+
+
+def _check_texts(model: Installed, order: EncoderRequest, dimensions: int) -> None:
+    """Raises BadRequest."""
+    most = min(TEXTS_MAX, VALUES_MAX // max(1, dimensions))
+    if len(order.texts) > most:
+        param = "documents" if model.kind == "reranker" else "input"
+        raise BadRequest(f"{param} has more than {most} texts: send it in parts.", param)
