@@ -6,14 +6,23 @@ A template gets the same functions and filters as in transformers (utils/chat_te
 import json
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
-from jinja2 import Template, TemplateError, nodes
+from jinja2 import Template, TemplateError, nodes, pass_eval_context
 from jinja2.ext import Extension
 from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
-from coeld.errors import UnsupportedModel
+from coeld.errors import BadRequest, UnsupportedModel
+from coeld.wire.nesting import values_by_depth
+
+INDENTATION_MAX: Final = 4 << 20
+"""`tojson` may indent one prompt by this many characters. A deeply nested value of two bytes can
+take a thousand."""
+
+_indentation: WeakKeyDictionary[nodes.EvalContext, int] = WeakKeyDictionary()
+"""Counts those characters for each rendering that is under way."""
 
 
 def compile_template(written: str) -> Template:
@@ -69,5 +78,19 @@ def _raise(message: Any) -> None:
     raise TemplateError(str(message))
 
 
-def _tojson(value: Any, ensure_ascii: bool = False, **options: Any) -> str:
+@pass_eval_context
+def _tojson(
+    rendering: nodes.EvalContext, value: Any, ensure_ascii: bool = False, **options: Any
+) -> str:
+    """Raises BadRequest."""
+    if indent := options.get("indent"):
+        width = len(indent) if isinstance(indent, str) else indent
+        levels = sum(depth * count for depth, count in enumerate(values_by_depth(value), 1))
+        _indentation[rendering] = _indentation.get(rendering, 0) + width * levels
+        if _indentation[rendering] > INDENTATION_MAX:
+            raise BadRequest(
+                "The tools, calls or documents are too large for this model's chat template, "
+                f"which would indent them by more than {INDENTATION_MAX} characters. Send fewer, "
+                "or nest them less deeply."
+            )
     return json.dumps(value, ensure_ascii=ensure_ascii, **options)

@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 from starlette.exceptions import HTTPException
@@ -21,10 +21,11 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from coeld.agent.api.alias_defaults import with_defaults
+from coeld.agent.api.answer_size import AnswerSize
 from coeld.agent.api.exchange import Exchange
 from coeld.agent.api.openai.attachments import ATTACHMENTS_MAX
 from coeld.agent.api.openai.request import ParsedBody
-from coeld.agent.api.server.body_budget import cost_bytes, reserve
+from coeld.agent.api.server.body_budget import ReserveAnswer, cost_bytes, for_answer, reserve
 from coeld.agent.api.server.gate import TENANT
 from coeld.agent.api.streaming import STREAMED, KeepAliveResponse
 from coeld.agent.models import Models
@@ -46,8 +47,17 @@ FREE_BYTES: Final = 64 << 10
 BODY_S: Final = 60.0
 """A body gets this long to arrive, not counting the wait for memory."""
 
+
+class RequestContext(NamedTuple):
+    """Holds what a handler needs of a request, beside its body."""
+
+    tenant: int
+    """This is `GenerationRequest.tenant`."""
+    reserve_answer: ReserveAnswer
+
+
 Work = Coroutine[Any, Any, Response]
-Handler = Callable[[bytes], Work]
+Handler = Callable[[bytes, RequestContext], Work]
 Answers = AsyncGenerator[AnswerEvent | None, None]
 
 
@@ -64,7 +74,7 @@ class Answering:
 
         async def endpoint(request: Request) -> Response:
             exchange = await _exchange_of(request, kind)
-            work = self._respond(exchange, request.scope.get(TENANT, 0))
+            work = self._respond(exchange, _context_of(request))
             return await self.while_connected(request, work)
 
         return Route(path, endpoint, methods=["POST"])
@@ -73,21 +83,11 @@ class Answering:
         self, path: str, handler: Handler, method: str = "POST", images: bool = False
     ) -> Route:
         """Make a route whose handler gets the body and is cancelled if the client disconnects."""
-        return self.post_with_tenant(path, lambda body, _tenant: handler(body), method, images)
-
-    def post_with_tenant(
-        self,
-        path: str,
-        handler: Callable[[bytes, int], Work],
-        method: str = "POST",
-        images: bool = False,
-    ) -> Route:
-        """Make a route like `post`, whose handler also gets `GenerationRequest.tenant`."""
 
         async def endpoint(request: Request) -> Response:
             body = await body_of(request, IMAGES_BODY_BYTES_MAX if images else BODY_BYTES_MAX)
             _check_text(body)
-            return await self.while_connected(request, handler(body, request.scope.get(TENANT, 0)))
+            return await self.while_connected(request, handler(body, _context_of(request)))
 
         return Route(path, endpoint, methods=[method])
 
@@ -100,12 +100,12 @@ class Answering:
         self.counters["abandoned"] += 1
         return Response(status_code=499)  # nobody is there to read it
 
-    async def _respond(self, exchange: Exchange, tenant: int) -> Response:
+    async def _respond(self, exchange: Exchange, context: RequestContext) -> Response:
         """Return the answer, or the beginning of its stream. Raises CoeldError."""
         asked = exchange.parsed
         find = self._models.find_chat if asked.asks else self._models.find
         model = await find(asked.model)
-        asks = for_model(asked, model, self._models, tenant)
+        asks = for_model(asked, model, self._models, context.tenant)
         exchange.begin(secrets.token_hex(12), time.time(), model.name)
         self.counters["requests"] += 1
         if not asked.asks:
@@ -113,6 +113,7 @@ class Answering:
             self.counters["completed"] += 1
             return JSONResponse(exchange.whole())
         events = self._queue.generate(model.name, asks, exchange.keep_alive_s)
+        events = _limited(events, AnswerSize(exchange), context.reserve_answer)
         if asked.stream:
             try:
                 chunks = self._chunks(exchange, await anext(events), events)
@@ -145,6 +146,20 @@ class Answering:
             yield exchange.broken(exc)
         finally:
             self.counters[end] += 1
+
+
+def _context_of(request: Request) -> RequestContext:
+    return RequestContext(request.scope.get(TENANT, 0), for_answer(request.scope))
+
+
+async def _limited(events: Answers, size: AnswerSize, reserve_answer: ReserveAnswer) -> Answers:
+    """Raises BadRequest, and Overloaded: the engine would not wait until memory is free."""
+    async with contextlib.aclosing(events):
+        async for event in events:
+            if event is not None:
+                size.add(event)
+                await reserve_answer(size.memory_bytes, False)
+            yield event
 
 
 def for_model(
@@ -213,14 +228,17 @@ async def _discard(chunks: AsyncIterator[bytes]) -> None:
 
 
 async def _exchange_of(request: Request, kind: Callable[[bytes], Exchange]) -> Exchange:
-    """Parses the body, which is then freed, and corrects its reservation for its images."""
+    """Parses the body, which is then freed, and corrects its reservation for its images and
+    for the stored messages that it refers to."""
     body = await body_of(request, IMAGES_BODY_BYTES_MAX)
     _check_text(body)
     exchange, size = kind(body), len(body)
     del body
-    if images := next((ask.images for ask in exchange.parsed.asks), None):
+    images = next((ask.images for ask in exchange.parsed.asks), None) or {}
+    if images or exchange.recalled_bytes > FREE_BYTES:
         base64_bytes = sum(map(len, images.values())) * 4 // 3
-        cost = cost_bytes(max(0, size - base64_bytes), base64_bytes, len(images))
+        text_bytes = max(0, size + exchange.recalled_bytes - base64_bytes)
+        cost = cost_bytes(text_bytes, base64_bytes, len(images))
         # The images of a stored response are in memory by now, with no reservation to wait on.
         await reserve(request.scope, cost, wait=base64_bytes <= size + FREE_BYTES)
     return exchange

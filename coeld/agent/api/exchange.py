@@ -18,7 +18,11 @@ class Exchange(ABC):
     """A stream has this type."""
     refusals_in_stream: ClassVar[tuple[type[CoeldError], ...]] = ()
     """A streaming client gets these errors as an event, even before the stream has begun."""
+    keeps_stream: ClassVar = False
+    """A stream ends with the whole answer, so all of it stays in memory."""
     parsed: ParsedBody
+    recalled_bytes = 0
+    """The request refers to stored messages of this size, beside its body."""
     keep_alive_s: float | None = None
     """The request may set how long its model stays open afterwards."""
 

@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from coeld.agent.api.answering import Answering
+from coeld.agent.api.answering import Answering, RequestContext
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
 from coeld.agent.api.openai.request import read
 from coeld.agent.embedding_client import EncoderRequest
@@ -48,7 +48,7 @@ def routes(models: Models, queue: RequestQueue, answering: Answering) -> list[Ro
     return [answering.post(path, partial(_rerank, models, queue)) for path in PATHS]
 
 
-async def _rerank(models: Models, queue: RequestQueue, body: bytes) -> Response:
+async def _rerank(models: Models, queue: RequestQueue, body: bytes, _: RequestContext) -> Response:
     params = read(body, RerankBody)
     texts = _texts(params)
     model = await models.find_for("reranker", params.model)

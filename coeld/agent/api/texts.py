@@ -16,11 +16,12 @@ from msgspec import Meta, Struct
 from starlette.responses import JSONResponse, Response
 
 from coeld.agent.api.alias_defaults import with_defaults
-from coeld.agent.api.answering import Answering, for_model
+from coeld.agent.api.answering import Answering, RequestContext, for_model
 from coeld.agent.api.anthropic import request as anthropic
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
 from coeld.agent.api.openai.request import json_object, parse, read, typed
-from coeld.agent.embedding_client import EncoderRequest
+from coeld.agent.api.server.body_budget import cost_bytes
+from coeld.agent.embedding_client import VALUES_MAX, EncoderRequest
 from coeld.agent.embeddings import PATH
 from coeld.agent.models import Models
 from coeld.agent.request_queue import RequestQueue
@@ -30,6 +31,12 @@ from coeld.wire.demand import Installed
 from coeld.wire.requests import Embedded, GenerationRequest
 
 HOW: Final = {"pooling": "mean", "layer": "last", "normalized": True}
+VALUE_BYTES: Final = 64
+"""A value of a vector takes this much memory, as a float and as JSON."""
+CHAT_DIMENSIONS: Final = 4096
+"""Memory is reserved for vectors of this length, since a chat model's is known once it is open."""
+TOKEN_CHARS: Final = 64
+"""Memory is reserved for tokens of this length; few are longer."""
 
 
 class EmbedBody(Struct, kw_only=True):
@@ -72,32 +79,36 @@ class Texts:
             answering.post("/v1/embeddings", self._openai_embed),
             answering.post("/api/embed", self._ollama_embed),
             answering.post("/api/embeddings", self._ollama_embed),
-            answering.post_with_tenant("/tokenize", self._tokenize),
-            answering.post_with_tenant("/v1/tokenize", self._tokenize),
+            answering.post("/tokenize", self._tokenize),
+            answering.post("/v1/tokenize", self._tokenize),
             answering.post("/detokenize", self._detokenize),
-            answering.post_with_tenant(
-                "/v1/messages/count_tokens", self._count_tokens, images=True
-            ),
+            answering.post("/v1/messages/count_tokens", self._count_tokens, images=True),
         ]
         self.for_devices = answering.post(PATH, self._forwarded, "PUT")
         """This route is served on the port for weights. No web page can send a PUT there."""
 
-    async def _forwarded(self, body: bytes) -> Response:
+    async def _forwarded(self, body: bytes, _: RequestContext) -> Response:
         return Response(await self._models.embeddings.serve(body))
 
-    async def _embed(self, params: EmbedBody) -> tuple[Installed, Embedded]:
+    async def _embed(
+        self, params: EmbedBody, context: RequestContext
+    ) -> tuple[Installed, Embedded]:
         model = await self._models.find_for("embedding", params.model)
         texts, keep_s = texts_of(params), keep_alive_s(params.keep_alive)
         if model.dimensions:
             _check_dimensions(params.dimensions, model.dimensions)
         truncate = bool(model.dimensions) if params.truncate is None else params.truncate
+        values = min(len(texts) * (model.dimensions or CHAT_DIMENSIONS), VALUES_MAX)
+        await context.reserve_answer(VALUE_BYTES * values, True)
         found = await self._queue.embed(model, EncoderRequest(model.name, texts, truncate, keep_s))
-        return model, found._replace(vectors=[_cut(v, params.dimensions) for v in found.vectors])
+        for at, vector in enumerate(found.vectors):  # in place, to need the memory only once
+            found.vectors[at] = _cut(vector, params.dimensions)
+        return model, found
 
-    async def _openai_embed(self, body: bytes) -> Response:
+    async def _openai_embed(self, body: bytes, context: RequestContext) -> Response:
         params = read(body, EmbedBody)
-        model, found = await self._embed(params)
-        form = _base64 if params.encoding_format == "base64" else list
+        model, found = await self._embed(params, context)
+        form = _base64 if params.encoding_format == "base64" else _encoded
         data = [
             {"object": "embedding", "index": index, "embedding": form(vector)}
             for index, vector in enumerate(found.vectors)
@@ -105,22 +116,22 @@ class Texts:
         usage = {"prompt_tokens": found.prompt_tokens, "total_tokens": found.prompt_tokens}
         return _embedded(model, found, object="list", data=data, model=model.name, usage=usage)
 
-    async def _ollama_embed(self, body: bytes) -> Response:
+    async def _ollama_embed(self, body: bytes, context: RequestContext) -> Response:
         params = read(body, EmbedBody)
         if not (params.input or params.prompt):  # as in Ollama, this opens or closes the model
             model = await self._models.find_for("embedding", params.model)
             await self._queue.keep(model, keep_alive_s(params.keep_alive))
             key = "embeddings" if params.prompt is None else "embedding"
             return JSONResponse({"model": params.model or model.name, key: []})
-        model, found = await self._embed(params)
+        model, found = await self._embed(params, context)
         if params.prompt is not None:
             return _embedded(model, found, embedding=found.vectors[0])
         count = found.prompt_tokens
-        vectors = [*map(_normalized, found.vectors)]  # as in Ollama, whatever the model does
+        vectors = [_encoded(_normalized(one)) for one in found.vectors]  # as in Ollama
         name = params.model or model.name
         return _embedded(model, found, model=name, embeddings=vectors, prompt_eval_count=count)
 
-    async def _tokenize(self, body: bytes, tenant: int) -> Response:
+    async def _tokenize(self, body: bytes, context: RequestContext) -> Response:
         """Encodes each chunk on arrival: a token takes 40 bytes in a list and 6 as JSON."""
         fields = json_object(body)
         params = typed(fields, TokenBody)
@@ -128,7 +139,7 @@ class Texts:
         context_tokens = self._models.context_tokens(model)
         ask, add_special = _to_tokenize(params, fields, self._models.defaults(params.model, model))
         if isinstance(ask, GenerationRequest):
-            ask = msgspec.structs.replace(ask, tenant=tenant)
+            ask = msgspec.structs.replace(ask, tenant=context.tenant)
         encoded, count = bytearray(b'{"tokens":['), 0
         async with (
             self._queue.using(model.name) as client,
@@ -140,17 +151,18 @@ class Texts:
         encoded += b'],"count":%d,"max_model_len":%d}' % (count, context_tokens)
         return Response(memoryview(encoded), media_type="application/json")
 
-    async def _detokenize(self, body: bytes) -> Response:
+    async def _detokenize(self, body: bytes, context: RequestContext) -> Response:
         params = read(body, TokenBody)
         model = await self._models.find_chat(params.model)
+        await context.reserve_answer(cost_bytes(TOKEN_CHARS * len(params.tokens)), True)
         async with self._queue.using(model.name) as client:
             text = await client.detokenize(params.tokens)
-        return JSONResponse({"prompt": text, "content": text})
+        return _json({"prompt": text, "content": text})
 
-    async def _count_tokens(self, body: bytes, tenant: int) -> Response:
+    async def _count_tokens(self, body: bytes, context: RequestContext) -> Response:
         asked = anthropic.parse(body)
         model = await self._models.find_chat(asked.model)
-        ask = for_model(asked, model, self._models, tenant)[0]
+        ask = for_model(asked, model, self._models, context.tenant)[0]
         async with (
             self._queue.using(model.name) as client,
             aclosing(client.token_chunks(ask)) as chunks,
@@ -160,7 +172,16 @@ class Texts:
 
 def _embedded(model: Installed, found: Embedded, /, **fields: Any) -> Response:
     how = {} if model.dimensions else HOW
-    return JSONResponse(fields | {"x_coeld": how | {"truncated": found.truncated}})
+    return _json(fields | {"x_coeld": how | {"truncated": found.truncated}})
+
+
+def _encoded(value: object) -> msgspec.Raw:
+    return msgspec.Raw(msgspec.json.encode(value))
+
+
+def _json(value: object) -> Response:
+    """Unlike JSONResponse, this makes no intermediate copies of a large answer."""
+    return Response(msgspec.json.encode(value), media_type="application/json")
 
 
 def _to_tokenize(

@@ -132,7 +132,8 @@ class Ollama(Exchange):
         self.parsed = self.parsed._replace(asks=asks)
 
     def take(self, piece: AnswerEvent) -> bytes:
-        self._pieces.append(piece)
+        if not (self.parsed.stream and isinstance(piece, TextDelta)):
+            self._pieces.append(piece)
         match piece:
             case TextDelta(text=text, logprobs=logprobs) if text or logprobs:
                 return json_line(self._chunk(text) | _logprobs([piece]))

@@ -34,7 +34,7 @@ class Completions(Exchange):
         self._frame = {"id": f"{prefix}-{ident}", "created": int(now_s), "model": model}
         self._done: list[Done] = []
         self._pieces: list[AnswerEvent] = []
-        """Collects the output of the current answer."""
+        """Collects the output of the current answer, unless it is streamed."""
         self._choices: list[dict[str, Any]] = []
         self._text_chars = self._prompt_tokens = 0
         self._role_sent = False
@@ -51,7 +51,8 @@ class Completions(Exchange):
     def chunks(self, piece: AnswerEvent) -> list[dict[str, Any]]:
         """Return the chunks that `piece` adds to a stream, which may be none."""
         chunks = self._opening()
-        self._pieces.append(piece)
+        if not self.parsed.stream:
+            self._pieces.append(piece)
         if isinstance(piece, Done):
             self._choices.append(self._choice(piece))
             chunks.append(self._chunk({}, self._reason(piece)))

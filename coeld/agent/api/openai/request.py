@@ -11,7 +11,7 @@ import contextlib
 import json
 import re
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from itertools import islice
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
@@ -23,6 +23,7 @@ from coeld.agent.api.openai.messages import ChatMessage, conversation
 from coeld.agent.api.openai.unsupported import EVERYWHERE, NEUTRAL, REMEDIES
 from coeld.errors import BadRequest
 from coeld.wire.defaults import Defaults
+from coeld.wire.nesting import values_by_depth
 from coeld.wire.requests import GenerationRequest
 
 Kind = Literal["chat", "text"]
@@ -376,18 +377,9 @@ def loads(text: str | bytes) -> Any:
             value = msgspec.json.decode(text)  # json would copy it, at up to 4 bytes a character
         except (msgspec.DecodeError, ValueError):  # surrogates, UTF-16, a BOM, or an error
             value = _without_surrogates(json.loads(text, parse_constant=_reject_constant))
-        if not _too_deep(value):
+        if len([*islice(values_by_depth(value), DEPTH_MAX + 1)]) <= DEPTH_MAX:
             return value
     raise ValueError(f"objects and arrays are nested deeper than the limit of {DEPTH_MAX} levels")
-
-
-def _too_deep(value: Any) -> bool:
-    level: Iterable[Any] = [value]
-    for _ in range(DEPTH_MAX + 1):
-        if not (containers := [one for one in level if isinstance(one, (list, dict))]):
-            return False
-        level = chain.from_iterable(c.values() if isinstance(c, dict) else c for c in containers)
-    return True
 
 
 def _reject_constant(text: str) -> None:

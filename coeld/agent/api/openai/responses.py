@@ -99,7 +99,8 @@ class Responses(ResponseBuilder):
                 raise BadRequest(f"{name} is not supported here: leave it out.", name)
         given = self._body.input
         items = [{"role": "user", "content": given}] if isinstance(given, str) else given
-        items = [conversations.resolve(item, number) for number, item in enumerate(items)]
+        items, self.recalled_bytes = conversations.resolve(items)
+        self.recalled_bytes += conversations.bytes_before(self._body.previous_response_id)
         self._tools = Tools(self._body.tools, items)
         self._messages = [*conversations.before(self._body.previous_response_id), *turns(items)]
         chat = shared(fields) | _chat(self._body, self._messages, self._tools)

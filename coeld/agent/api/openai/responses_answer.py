@@ -61,6 +61,7 @@ class ResponseBuilder(Exchange):
 
     refusals_in_stream = (ContextTooLong,)
     """OpenAI reports this in the stream, and Codex recognizes an overflow only there."""
+    keeps_stream = True
     _tools: Tools
     _echoed: dict[str, Any]
     """Holds what a response repeats of its request."""

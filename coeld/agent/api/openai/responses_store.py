@@ -12,9 +12,12 @@ import msgspec
 
 from coeld.agent.api.openai.responses_answer import response_id
 from coeld.errors import BadRequest
+from coeld.wire.nesting import values_by_depth
 
 STORED_BYTES_MAX: Final = 16 << 20
-"""All stored values together may have this size as JSON."""
+"""All stored values together may have this size, and so may the items that a request names."""
+VALUE_BYTES: Final = 64
+"""A value takes about this much memory beside its JSON, which can be as short as `{}`."""
 REFERENCE_BYTES: Final = 8
 REPEATED_FIELDS: Final = ("instructions", "tools")
 
@@ -84,12 +87,25 @@ class Conversations:
             )
         return [entry.value for entry in self._responses[ident].messages]
 
-    def resolve(self, item: Json, number: int) -> Json:
-        """Return the output item that an `item_reference` names; any other item as it is. Raises
-        BadRequest."""
-        if item.get("type") != "item_reference" and item.keys() != {"id"}:
-            return item
-        ident = str(item.get("id"))
+    def bytes_before(self, ident: str | None) -> int:
+        """Return the size of what `before` returns."""
+        stored = self._responses.get(ident or "")
+        return sum(entry.size_bytes for entry in stored.messages) if stored else 0
+
+    def resolve(self, items: list[Json]) -> tuple[list[Json], int]:
+        """Replace each `item_reference` by the output item that it names. Returns the items, and
+        the size of those that were filled in. Raises BadRequest."""
+        resolved, size_bytes = [*items], 0
+        for number, item in enumerate(items):
+            if item.get("type") == "item_reference" or item.keys() == {"id"}:
+                resolved[number] = found = self._output_item(str(item.get("id")), number)
+                size_bytes += _size_bytes(found, msgspec.json.encode(found))
+            if size_bytes > STORED_BYTES_MAX:
+                text = f"input refers to more than {STORED_BYTES_MAX} bytes of stored items."
+                raise BadRequest(f"{text} Refer to fewer, and to each only once.", "input")
+        return resolved, size_bytes
+
+    def _output_item(self, ident: str, number: int) -> Json:
         stored = self.response(response_id(ident))
         output: list[Json] = stored["output"] if stored else []
         for found in output:
@@ -103,8 +119,12 @@ class Conversations:
         encoded = msgspec.json.encode(value)
         digest = hashlib.sha256(encoded).digest()
         if (entry := self._entries.get(digest)) is None:
-            entry = self._entries[digest] = _Entry(value, digest, len(encoded))
+            entry = self._entries[digest] = _Entry(value, digest, _size_bytes(value, encoded))
             self.size_bytes += entry.size_bytes
         entry.references += 1
         self.size_bytes += REFERENCE_BYTES
         return entry
+
+
+def _size_bytes(value: Json, encoded: bytes) -> int:
+    return len(encoded) + VALUE_BYTES * sum(values_by_depth(value))

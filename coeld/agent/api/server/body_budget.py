@@ -1,13 +1,14 @@
 """Keeps one memory budget for all request bodies in flight, in the agent and in the engine.
 
 A request reserves what its body will cost before the body is read, so TCP holds back the clients
-that have to wait. The reservation lasts until the answer ends, as the engine's copy does.
+that have to wait. The reservation lasts until the answer ends, as the engine's copy does. An
+answer that is large for its request reserves memory as well.
 """
 
 import asyncio
 import gc
 import itertools
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from functools import cache
 from typing import Final
 
@@ -31,6 +32,11 @@ COLLECT_BYTES: Final = 32_000_000
 """After so many released bytes, garbage is collected and returned to the system. The traceback of a
 failed request holds its body in a reference cycle, and the collector counts objects, not bytes."""
 SCOPE_KEY: Final = "coeld.reservation"
+ANSWER_STEP_BYTES: Final = 1 << 20
+"""An answer may take this much more than it has reserved, so most answers reserve nothing."""
+
+ReserveAnswer = Callable[[int, bool], Awaitable[None]]
+"""Takes the memory for the answer so far, and whether to wait for it. Raises Overloaded."""
 
 
 def cost_bytes(text_bytes: int, base64_bytes: int = 0, images: int = 0) -> int:
@@ -68,8 +74,12 @@ class Budget:
         if not granted.is_set():
             raise Overloaded(
                 f"Other requests use the {self._total_bytes // 10**6} MB of memory that this "
-                "device has for request bodies. Ask again in a moment, or send smaller images."
+                "device has for requests and answers. Ask again in a moment, or send smaller "
+                "images."
             )
+
+    def held_bytes(self, request: int) -> int:
+        return self._held.get(request, 0)
 
     def release(self, request: int) -> None:
         self._released_bytes += self._held.pop(request, 0)
@@ -111,9 +121,28 @@ _numbers = itertools.count()
 async def reserve(scope: Scope, size_bytes: int, wait: bool = True) -> None:
     """Reserves memory until the current task ends. The server runs each request, including its
     streamed answer, in a task of its own. Raises Overloaded."""
+    await budget().reserve(_number(scope), size_bytes, wait)
+
+
+def for_answer(scope: Scope) -> ReserveAnswer:
+    """Returns a function that reserves memory for the answer, beside that for the body. Call this
+    in the request's own task, once the body is read."""
+    number = _number(scope)
+    body_bytes, answer_bytes = budget().held_bytes(number), 0
+
+    async def reserve_answer(size_bytes: int, wait: bool) -> None:
+        nonlocal answer_bytes
+        if size_bytes > answer_bytes + ANSWER_STEP_BYTES:
+            await budget().reserve(number, body_bytes + size_bytes, wait)
+            answer_bytes = size_bytes
+
+    return reserve_answer
+
+
+def _number(scope: Scope) -> int:
     if SCOPE_KEY not in scope:
         scope[SCOPE_KEY] = number = next(_numbers)
         task = asyncio.current_task()
         assert task is not None
         task.add_done_callback(lambda _: budget().release(number))
-    await budget().reserve(scope[SCOPE_KEY], size_bytes, wait)
+    return int(scope[SCOPE_KEY])

@@ -20,6 +20,8 @@ from coeld.errors import BadRequest
 DEPTH_MAX: Final = 60
 """This is below the depth at which the library silently drops text."""
 TOKENS_MAX: Final = 30_000
+ATTRIBUTE_CHARS_MAX: Final = 1_000_000
+"""All links of a text may have this many characters. Each use of a reference repeats its URL."""
 CPU_S_MAX: Final = 2.0
 TOO_COMPLEX: Final = "This text has too much or too deeply nested markup. Show it as plain text."
 DISPLAY_MARKS: Final = {"$$": "$$", "\\[": "\\]"}
@@ -105,8 +107,15 @@ PARSER: Final = _Parser()
 def blocks(text: str) -> list[MarkdownBlock]:
     """Return the top-level blocks. Not thread-safe. Raises BadRequest."""
     tokens = PARSER.parse(text, {"deadline_s": time.thread_time() + CPU_S_MAX})
+    if _attribute_chars(tokens) > ATTRIBUTE_CHARS_MAX:
+        raise BadRequest(TOO_COMPLEX, "text")
     lines = (token.map[0] for token in tokens if token.map and not token.level)
     return [{"line": at, "tree": tree} for at, tree in zip(lines, _trees(tokens), strict=True)]
+
+
+def _attribute_chars(tokens: Sequence[Token]) -> int:
+    inline = (child for token in tokens for child in token.children or ())
+    return sum(len(str(value)) for child in inline for value in child.attrs.values())
 
 
 def _trees(tokens: Sequence[Token]) -> list[Any]:

@@ -221,10 +221,11 @@ def test_all_penalties_count_the_last_64_tokens() -> None:
 
 @pytest.mark.parametrize("raw", [False, True])
 def test_logprobs_come_streamed_and_whole(raw: bool) -> None:
-    exchange = begun(
-        OllamaGenerate, model="tiny", prompt="hi", raw=raw, logprobs=True, top_logprobs=2
-    )
+    ask = {"model": "tiny", "prompt": "hi", "raw": raw, "logprobs": True, "top_logprobs": 2}
+    streamed, exchange = begun(OllamaGenerate, **ask), begun(OllamaGenerate, **ask, stream=False)
     assert exchange.parsed.asks[0].logprobs == 2
-    first, *_ = lines(exchange, TextDelta("", (Logprob("h", -0.5, (104,)),)), TextDelta("h"), DONE)
+    events = TextDelta("", (Logprob("h", -0.5, (104,)),)), TextDelta("h"), DONE
+    first, *_ = lines(streamed, *events)
+    lines(exchange, *events)
     expected = [{"token": "h", "logprob": -0.5, "bytes": [104], "top_logprobs": []}]
     assert first["logprobs"] == exchange.whole()["logprobs"] == expected

@@ -58,7 +58,7 @@ CALLS: list[AnswerEvent] = [
 
 def reply(kind: Any = "chat", count: int = 1, **fields: Any) -> Completions:
     made = Completions("text", b'{"prompt": "a"}')
-    made.parsed = ParsedBody(kind, None, True, True, (GenerationRequest(),) * count, **fields)
+    made.parsed = ParsedBody(kind, None, False, True, (GenerationRequest(),) * count, **fields)
     made.begin("id", 9, "m")
     return made
 
