@@ -68,8 +68,7 @@ def import_checkpoint(
         if not plan.tied and "embedding" not in journal.parts:
             journal.parts.pop("head", None)  # an earlier release may have taken the model for tied
         written = sum(ref.bytes for refs in journal.parts.values() for ref in refs)
-        # A reservation has allowed for a download that shrinks as the blobs grow.
-        if not (isinstance(store, Staging) and store.reserved):
+        if not (isinstance(store, Staging) and store.reserved):  # a download shrinks meanwhile
             store.require_free(installed_bytes(checkpoint, precision) + len(words.json) - written)
         ngrams = ngram_import(plan, precision)
         table = ngrams.run(store, journal, progress) if ngrams else None

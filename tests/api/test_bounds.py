@@ -107,15 +107,15 @@ def test_the_most_vectors_fit(device: Daemon, path: str) -> None:
 
 @pytest.mark.slow
 def test_a_stream_may_have_more_log_probabilities_than_a_whole_answer(device: Daemon) -> None:
-    ask = {"messages": [{"role": "user", "content": "a"}], "ignore_eos": True, "max_tokens": 3200}
-    ask |= {"n": 2, "logprobs": True, "top_logprobs": 20}
+    ask = {"messages": [{"role": "user", "content": "a"}], "ignore_eos": True, "max_tokens": 200}
+    ask |= {"n": 32, "logprobs": True, "top_logprobs": 20}
     with within_bounds(device, "log probabilities"):
         status, head = send(device, "POST /v1/chat/completions", ask)
         assert (status, b"131072 log probabilities" in head) == (400, True)
         completed = device.status()["api"].get("completed", 0)
         send(device, "POST /v1/chat/completions", ask | {"stream": True})
         assert device.status()["api"]["completed"] == completed + 1
-        assert send(device, "POST /v1/chat/completions", ask | {"max_tokens": 3100})[0] == 200
+        assert send(device, "POST /v1/chat/completions", ask | {"max_tokens": 195})[0] == 200
 
 
 def test_stored_responses_cannot_be_multiplied_or_piled_up(device: Daemon) -> None:

@@ -271,7 +271,7 @@ class _FetchQueue:
     ) -> None:
         """Writes in a thread: a disk that is slower than the link must not delay heartbeats."""
 
-        def write(piece: bytes, left_bytes: int) -> None:
+        def write(piece: memoryview, left_bytes: int) -> None:
             self.store.require_free(left_bytes)  # other writers share the disk
             blob.write(piece)
 
