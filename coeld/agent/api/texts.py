@@ -108,10 +108,10 @@ class Texts:
     async def _openai_embed(self, body: bytes, context: RequestContext) -> Response:
         params = read(body, EmbedBody)
         model, found = await self._embed(params, context)
-        form = _base64 if params.encoding_format == "base64" else _encoded
+        as_text = params.encoding_format == "base64"
         data = [
-            {"object": "embedding", "index": index, "embedding": form(vector)}
-            for index, vector in enumerate(found.vectors)
+            {"object": "embedding", "index": index, "embedding": _base64(one) if as_text else one}
+            for index, one in enumerate(found.vectors)
         ]
         usage = {"prompt_tokens": found.prompt_tokens, "total_tokens": found.prompt_tokens}
         return _embedded(model, found, object="list", data=data, model=model.name, usage=usage)
@@ -127,7 +127,9 @@ class Texts:
         if params.prompt is not None:
             return _embedded(model, found, embedding=found.vectors[0])
         count = found.prompt_tokens
-        vectors = [_encoded(_normalized(one)) for one in found.vectors]  # as in Ollama
+        vectors = found.vectors
+        for at, vector in enumerate(vectors):  # as in Ollama, whatever the model does
+            vectors[at] = _normalized(vector)
         name = params.model or model.name
         return _embedded(model, found, model=name, embeddings=vectors, prompt_eval_count=count)
 
@@ -173,10 +175,6 @@ class Texts:
 def _embedded(model: Installed, found: Embedded, /, **fields: Any) -> Response:
     how = {} if model.dimensions else HOW
     return _json(fields | {"x_coeld": how | {"truncated": found.truncated}})
-
-
-def _encoded(value: object) -> msgspec.Raw:
-    return msgspec.Raw(msgspec.json.encode(value))
 
 
 def _json(value: object) -> Response:
