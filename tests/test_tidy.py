@@ -311,6 +311,16 @@ def test_the_agent_knows_neither_the_engine_nor_the_command_line() -> None:
     ])  # fmt: skip
 
 
+def test_an_import_knows_none_of_its_callers() -> None:
+    """The agent and the command line hand in what it needs of them, as InstallHooks."""
+    complaints([
+        f"{path}:{line}: imports {module}"
+        for path in (PACKAGE / "importing").rglob("*.py")
+        for module, line in imports(path)
+        if module.startswith(("coeld.agent", "coeld.swarm", "coeld.ui"))
+    ])  # fmt: skip
+
+
 def test_every_task_and_thread_has_a_name_and_nobody_gathers() -> None:
     found = []
     for path in sources():

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import msgspec
 
+from coeld.agent.alias_file import set_own_defaults
 from coeld.errors import CoeldError, ModelError
 from coeld.host.daemon_client import room_elsewhere
 from coeld.host.json_lines import LineSocket
@@ -74,6 +75,7 @@ def _install(link: LineSocket, store: Store, order: dict[str, Any]) -> dict[str,
         progress=report,
         notify=notify,
         disk_full_advice=partial(room_elsewhere, Path(order["socket"])),
+        save_defaults=set_own_defaults,
     )
     install(store, source, name, InstallOptions(damaged=needs_repair(store, name)), hooks)
     return {}

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
-from coeld.agent.alias_file import set_own_defaults
 from coeld.errors import BadModelFile, BadRequest, DiskFull, ModelError, UnsupportedModel
 from coeld.importing.install_options import InstallHooks, InstallOptions, choose_precision
 from coeld.importing.progress import Progress, stage_of
@@ -132,7 +131,7 @@ def _import_and_record(
 def _keep_modelfile(
     store: Store, model: OllamaModel, manifest: Manifest, hooks: InstallHooks
 ) -> None:
-    set_own_defaults(store, manifest.name, model.defaults)
+    hooks.save_defaults(store, manifest.name, model.defaults)
     if model.defaults:
         hooks.notify(f"kept from its Modelfile: {', '.join(model.defaults.given())}")
     if model.omitted:

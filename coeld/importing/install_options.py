@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Final
 from coeld.errors import BadRequest, ConfigError
 from coeld.importing.progress import Progress
 from coeld.settings.text_files import read_text
+from coeld.store.store import Store
+from coeld.wire.defaults import Defaults
 
 if TYPE_CHECKING:
     from coeld.importing.formats.checkpoint import Checkpoint
@@ -51,6 +53,8 @@ class InstallHooks:
     """Shows a line of information or a warning."""
     disk_full_advice: Callable[[int], str]
     """Returns text to append to a DiskFull error, given the bytes that were needed."""
+    save_defaults: Callable[[Store, str, Defaults], None]
+    """Saves the request defaults that a model's source gives, under the model's name."""
     on_allocation: "Callable[[Allocation, WidthPlan], None] | None" = None
     """Receives the widths that were chosen within a budget."""
 

@@ -5,6 +5,7 @@ import sys
 from functools import partial
 from pathlib import Path
 
+from coeld.agent.alias_file import set_own_defaults
 from coeld.errors import CoeldError
 from coeld.host.daemon_client import room_elsewhere
 from coeld.importing.install import install
@@ -40,6 +41,7 @@ def install_with_progress(
                 progress=progress,
                 notify=lambda line: print(line, file=sys.stderr),
                 disk_full_advice=partial(_disk_full_advice, args),
+                save_defaults=set_own_defaults,
                 on_allocation=on_allocation,
             )
             return install(store, source, name, options, hooks)

@@ -10,6 +10,7 @@ from random import Random
 import numpy as np
 import pytest
 
+from coeld.agent.alias_file import set_own_defaults
 from coeld.errors import ModelError
 from coeld.importing import omissions
 from coeld.importing.encoders.encoder_import import open_local
@@ -54,7 +55,12 @@ CASES = [
 def add(source, store, **options):
     """Return the manifest, or None after a refusal, and all that the user reads."""
     lines = []
-    hooks = InstallHooks(progress=lambda *_: None, notify=lines.append, disk_full_advice=str)
+    hooks = InstallHooks(
+        progress=lambda *_: None,
+        notify=lines.append,
+        disk_full_advice=str,
+        save_defaults=set_own_defaults,
+    )
     try:
         found = install(
             Store(store), resolve(str(source)), "m", InstallOptions(bits=32, **options), hooks
