@@ -21,6 +21,7 @@ from coeld.errors import BadChecksum, BadModelFile
 from coeld.importing.families.drawing import Blueprint
 from coeld.importing.formats import ggml_blocks
 from coeld.importing.formats.checkpoint import Checkpoint, finite, unusable
+from coeld.importing.formats.ggml_types import widened_type
 from coeld.importing.journal import Journal
 from coeld.importing.progress import Progress
 from coeld.importing.quantize.precision import DEFAULT_BITS, Precision
@@ -52,7 +53,7 @@ class NgramImport:
     ) -> None:
         self._source = source
         self._shards = _shards(source, ngrams.head_dim)
-        self._kept = source.tensors[self._shards[0]].type
+        self._kept = widened_type(source.tensors[self._shards[0]].type)
         self._type = _stored_type(self._kept, ngrams.head_dim, precision)
         fields = {field: _constant(source, *names) for field, names in CONSTANTS.items()} | {
             "eos_token": ngrams.eos_token,
@@ -119,7 +120,7 @@ class NgramImport:
         """Return rows of a shard in the stored type. Raises BadModelFile."""
         source, kind = self._source, self._type.name
         if kind == self._kept:
-            rows = source.read_bytes(name, first, stop)
+            rows = source.read_blocks(name, first, stop)
         else:
             with np.errstate(over="ignore"):  # a scale that overflows is found below
                 values = source.read(name, first, stop).reshape(1, -1)

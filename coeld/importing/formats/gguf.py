@@ -23,12 +23,20 @@ from numpy.typing import NDArray
 from coeld.errors import BadModelFile, UnsupportedModel
 from coeld.importing.formats.checkpoint import Checkpoint, Kind, Tensor, expect, unusable
 from coeld.importing.formats.files import LOCAL, Files
+from coeld.importing.formats.ggml_types import NAMES, Q2_0, SMALL_TYPES, widened, widened_type
 from coeld.importing.formats.gguf_vocabulary import read_vocabulary
 from coeld.importing.formats.vocabulary import Vocabulary
 
 Type = gguf.GGMLQuantizationType
 SUPPORTED_TYPES: Final = (Type.F32, Type.F16, *gguf.quants._type_traits)
 """Lists every type that the installed `gguf` package decodes."""
+BLOCKS: Final[dict[str, tuple[int, int]]] = {
+    **{kind.name: gguf.GGML_QUANT_SIZES[kind] for kind in SUPPORTED_TYPES},
+    **{name: (small.weights, small.block_bytes) for name, small in SMALL_TYPES.items()},
+}
+"""Gives the weights and bytes of a block, for every type that can be imported."""
+ROTATED: Final = "prism.hadamard.version"
+"""This key marks weights that need a Hadamard transform of their inputs, as in Bonsai 2."""
 VERSIONS: Final = (2, 3)
 # These limits on untrusted headers are far above what real ones have.
 KEYS_MAX: Final = 10_000
@@ -72,6 +80,11 @@ class GgufFile(Checkpoint):
             self._add(part.path, part.tensors)
         self.config, self.source = parts[0].metadata, parts[0].path.name
         self.licence = expect(self, "general.license", str, lambda _: True, "unknown")
+        if ROTATED in self.config and any(t.type in SMALL_TYPES for t in self.tensors.values()):
+            raise UnsupportedModel(
+                f"{self.source} has weights that need a Hadamard transform ({ROTATED}), which "
+                "coeld does not compute: its answers would be nonsense. Use another model."
+            )
         if self.config.get(f"{self.config.get('general.architecture')}.ple.layers"):
             if self.tensors.keys() == {TABLE}:
                 raise BadModelFile(
@@ -213,8 +226,11 @@ class _Header:
             self.bad(f"its alignment is {alignment!r}")
         data = -(-self._at // alignment) * alignment
         free_from, tensors = data, dict[str, Tensor]()
-        for name, shape, kind, offset in sorted(found, key=lambda tensor: tensor[3]):
-            tensor = self._sized(name, shape, kind, data + offset)
+        found = sorted(found, key=lambda tensor: tensor[3])
+        older = _has_older_q2_0(found, self._bytes - data, alignment)
+        names = NAMES | {Q2_0: "Q2_0_G128"} if older else NAMES
+        for name, shape, kind, offset in found:
+            tensor = self._sized(name, shape, names.get(kind, f"number {kind}"), data + offset)
             if name in tensors:
                 self.bad(f"tensor {name!r} occurs twice")
             if offset % alignment or tensor.offset < free_from:
@@ -227,22 +243,40 @@ class _Header:
             tensors[name] = tensor
         return tensors
 
-    def _sized(self, name: str, shape: tuple[int, ...], kind: int, offset: int) -> Tensor:
-        if kind not in SUPPORTED_TYPES:
-            known = Type(kind).name if kind in set(Type) else f"number {kind}"
+    def _sized(self, name: str, shape: tuple[int, ...], kind: str, offset: int) -> Tensor:
+        if kind not in BLOCKS:
             raise UnsupportedModel(
-                f"tensor {name!r} of {self.path} has the type {known}. coeld imports "
-                f"{', '.join(supported.name for supported in SUPPORTED_TYPES)}. Use another "
-                "quantization of this model, such as Q4_K_M."
+                f"tensor {name!r} of {self.path} has the type {kind}, which coeld cannot read. It "
+                f"imports {', '.join(BLOCKS)}. Use a file of this model in one of these types."
             )
-        block, block_bytes = gguf.GGML_QUANT_SIZES[Type(kind)]
-        if min(shape) < 1 or shape[-1] % block:
+        if min(shape) < 1 or shape[-1] % BLOCKS[kind][0]:
             self.bad(f"tensor {name!r} has the shape {shape}")
-        size = prod(shape) // block * block_bytes
-        decode = partial(_floats, kind=Type(kind))
-        return Tensor(self.path, shape, offset, size, decode, Type(kind).name)
+        decode = partial(_floats, kind=kind)
+        return Tensor(self.path, shape, offset, _size(shape, kind), decode, kind)
 
 
-def _floats(rows: NDArray[np.uint8], kind: gguf.GGMLQuantizationType) -> NDArray[np.float32]:
+def _size(shape: tuple[int, ...], kind: str) -> int:
+    block, block_bytes = BLOCKS[kind]
+    return prod(shape) // block * block_bytes
+
+
+def _has_older_q2_0(
+    tensors: list[tuple[str, tuple[int, ...], int, int]], data_bytes: int, alignment: int
+) -> bool:
+    """Returns whether Q2_0's number means blocks of 128 weights. Only the room that the tensors
+    have shows it. They are sorted by offset."""
+    ends = [*(offset for *_, offset in tensors[1:]), data_bytes]
+    rooms = [
+        (shape, end - offset)
+        for (_name, shape, kind, offset), end in zip(tensors, ends, strict=False)
+        if kind == Q2_0
+    ]
+    return any(room < _size(shape, "Q2_0") for shape, room in rooms) and all(
+        0 <= room - _size(shape, "Q2_0_G128") < alignment for shape, room in rooms
+    )
+
+
+def _floats(rows: NDArray[np.uint8], kind: str) -> NDArray[np.float32]:
     with np.errstate(all="ignore"):  # the caller checks the values
-        return np.asarray(gguf.quants.dequantize(rows, kind), np.float32)
+        values = gguf.quants.dequantize(widened(kind, rows), Type[widened_type(kind)])
+    return np.asarray(values, np.float32)
