@@ -60,11 +60,17 @@ def context_of(demand: ModelDemand, options: EngineOptions, layout: Layout | Non
     setting, bits = options.context_tokens, chosen_kv_bits(options.kv_cache_bits, demand.kv_bits)
     sizes = demand.context_max, *request_sizes(demand)
     pooled = layout.context_tokens[bits == 8] if layout and not setting else 0
-    most = demand.context_max if setting else min(demand.context_max, SHARED_TOKENS_MAX)
     tokens = pooled or context_tokens(*sizes, setting, read_memory().total_bytes, bits)
-    if tokens < most:
-        why = "which engine.context_tokens sets" if setting else "for which the devices have memory"
-        how = "raise the setting" if setting else "add a device"
-        advice = f"shorten the prompt, or {how} (the model's own limit is {most})."
-        return Context(tokens, why, advice)
-    return Context(most, "the model's own limit", "shorten the prompt.")
+    if tokens >= demand.context_max:
+        ignored = (
+            f", which engine.context_tokens = {setting} cannot raise" if setting > tokens else ""
+        )
+        return Context(demand.context_max, f"the model's own limit{ignored}", "shorten the prompt.")
+    if setting:
+        why, how = "which engine.context_tokens sets", "raise the setting"
+    elif tokens >= SHARED_TOKENS_MAX:
+        why, how = "the default limit", "set engine.context_tokens"
+    else:
+        why, how = "for which the devices have memory", "add a device"
+    advice = f"shorten the prompt, or {how} (the model's own limit is {demand.context_max})."
+    return Context(tokens, why, advice)

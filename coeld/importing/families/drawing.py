@@ -191,6 +191,8 @@ def read_shape(settings: Settings, family: Family, traits: Traits) -> Shape:
         top_k = settings.count(traits.top_k_key, "expert_used_count", of=range(1, experts + 1))
     rows = (settings.shape(_embedding(settings)) or (1,))[0]  # `_check` misses it
     epsilon = None if settings.gguf else traits.norm_epsilon
+    declared_context = settings.count("max_position_embeddings", "context_length")
+    rope = traits.rope or read_rope(settings, first.head_dim, traits.theta, traits.yarn_truncate)
     shape = Shape(
         family=family.name,
         layers=len(traits.mixers) or settings.count("num_hidden_layers", "block_count"),
@@ -202,11 +204,11 @@ def read_shape(settings: Settings, family: Family, traits: Traits) -> Shape:
         top_k=top_k,
         expert_width=traits.width,
         vocab=settings.count("vocab_size", "vocab_size", rows),
-        context_max=settings.count("max_position_embeddings", "context_length"),
+        context_max=max(declared_context, settings.scaled_context),
         norm_epsilon=settings.number(
             traits.epsilon_key, "attention.layer_norm_rms_epsilon", epsilon
         ),
-        rope=traits.rope or read_rope(settings, first.head_dim, traits.theta, traits.yarn_truncate),
+        rope=rope,
         attention_scale=traits.attention_scale or first.head_dim**-0.5,
         routing=traits.routing,
         activation=traits.activation,

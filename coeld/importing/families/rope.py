@@ -5,6 +5,9 @@ Kinds: none, linear (positions divided), llama3 (low frequencies divided, a smoo
 transformers, modeling_rope_utils.py, and for GGUF llama.cpp's ggml_rope_yarn (the same, with the
 ramp's ends rounded outwards) and its tensor `rope_freqs.weight`, which divides the frequencies.
 YaRN: Peng et al., arXiv 2309.00071.
+
+Scaling extends the context to `factor` times the original length, which model cards tell their
+users to add without raising `max_position_embeddings`.
 """
 
 from collections.abc import Callable, Set
@@ -16,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.errors import BadModelFile
-from coeld.importing.families.settings import Settings, is_number
+from coeld.importing.families.settings import COUNT_MAX, Settings, is_number
 from coeld.store.shape import Rope
 
 FACTORS: Final = "rope_freqs.weight"
@@ -66,7 +69,18 @@ def read_rope(
             frequencies, scale = _yarn(number, plain, truncate if whole is None else whole is True)
     if settings.gguf and settings.has(FACTORS):
         frequencies = frequencies / read_factors(settings, head_dim)
+    settings.scaled_context = _scaled_context(settings, parameters["rope_type"], number)
     return rounded_rope(frequencies, scale)
+
+
+def _scaled_context(settings: Settings, kind: str, number: Callable[..., float]) -> int:
+    """Llama 3's own factor overshoots the length that its models declare and were trained for."""
+    if kind in ("none", "default"):
+        return 0
+    original = number("original_max_position_embeddings")
+    if kind == "llama3" and settings.count("max_position_embeddings", "") > original:
+        return 0
+    return min(int(original * number("factor")), COUNT_MAX)
 
 
 def plain_frequencies(base: float, head_dim: int) -> Doubles:

@@ -103,6 +103,8 @@ class Settings:
         self._config = text_config(checkpoint.config)
         self._prefix = architecture + "." if self.gguf else ""
         self._read_keys: set[str] = set()
+        self.scaled_context = 0
+        """`read_rope` sets this to the number of positions that the RoPE scaling reaches."""
 
     def value(self, huggingface: str, gguf: str) -> Any:
         """Returns the unchecked value, or None if the key is absent."""

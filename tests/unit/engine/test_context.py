@@ -29,12 +29,14 @@ def with_memory(monkeypatch, size: int) -> None:
     ("context_max", "setting", "memory_bytes", "tokens", "says"),
     [
         (8192, 0, 10**9, 8192, "the model's own limit: shorten the prompt."),
-        (8192, 32768, 10**9, 8192, "the model's own limit: shorten the prompt."),
+        (8192, 8192, 10**9, 8192, "the model's own limit: shorten the prompt."),
+        (8192, 32768, 10**9, 8192, "context_tokens = 32768 cannot raise: shorten the prompt."),
         (8192, 2048, 10**9, 2048, "raise the setting (the model's own limit is 8192)"),
         (100_000, 0, 40_000_000, 10_000, "for which the devices have memory"),
         (100_000, 0, 1000, 2048, "for which the devices have memory"),
         (100_000, 50_000, 1000, 50_000, "raise the setting"),
-        (1 << 20, 0, 10**12, SHARED_TOKENS_MAX, "the model's own limit"),
+        (1 << 20, 0, 10**12, SHARED_TOKENS_MAX, "or set engine.context_tokens (the model's own"),
+        (1 << 20, 0, 1000, 2048, "add a device (the model's own limit is 1048576)"),
     ],
 )
 def test_a_prompt_that_is_too_long_is_told_whose_limit_that_is(

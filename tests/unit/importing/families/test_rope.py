@@ -1,5 +1,6 @@
 """Rotary frequencies against the formulas written out one number at a time."""
 
+from dataclasses import replace
 from math import ceil, cos, floor, log, pi, sin
 from typing import Any
 
@@ -7,10 +8,13 @@ import numpy as np
 import pytest
 
 from coeld.errors import BadModelFile, UnsupportedModel
+from coeld.importing.families import blueprint
 from coeld.importing.families.rope import read_rope
 from coeld.importing.families.settings import Settings
 from coeld.store.shape import Rope
-from lab.models.memory_checkpoint import MemoryCheckpoint
+from lab.models.hybrid_gguf import converted
+from lab.models.memory_checkpoint import MemoryCheckpoint, gguf_spelling
+from lab.models.memory_checkpoint import huggingface as tiny_folder
 
 DIM, CONTEXT = 32, 4096
 
@@ -131,3 +135,37 @@ def test_factors_that_cannot_be_are_refused(factors: np.ndarray) -> None:
 def test_other_kinds_are_unsupported(kind: Any) -> None:
     with pytest.raises(UnsupportedModel, match="rope_type"):
         huggingface(rope_scaling={"rope_type": kind, "factor": 2.0})
+
+
+LLAMA3 = {"rope_type": "llama3", "low_freq_factor": 1, "high_freq_factor": 4}
+ORIGINAL = "original_max_position_embeddings"
+
+
+@pytest.mark.parametrize(
+    ("declared", "scaling", "tokens"),
+    [
+        (512, None, 512),
+        (512, {"rope_type": "yarn", "factor": 4.0, ORIGINAL: 512}, 2048),
+        (512, {"rope_type": "yarn", "factor": 4.0}, 2048),
+        (40960, {"rope_type": "yarn", "factor": 4.0, ORIGINAL: 32768}, 131072),  # Qwen3
+        (131072, {"rope_type": "yarn", "factor": 32.0, ORIGINAL: 4096}, 131072),  # gpt-oss
+        (4096, {"rope_type": "yarn", "factor": 2.0, ORIGINAL: 512}, 4096),
+        (512, {"rope_type": "yarn", "factor": 1e9}, 1 << 20),
+        (4096, {"type": "linear", "factor": 4.0}, 16384),
+        (131072, LLAMA3 | {"factor": 32.0, ORIGINAL: 8192}, 131072),  # Llama 3.2
+        (8192, LLAMA3 | {"factor": 8.0, ORIGINAL: 8192}, 65536),
+    ],
+)
+def test_declared_scaling_extends_the_context(declared: int, scaling: Any, tokens: int) -> None:
+    checkpoint = tiny_folder("qwen3", max_position_embeddings=declared, rope_scaling=scaling)
+    assert blueprint(checkpoint).shape.context_max == tokens
+
+
+@pytest.mark.parametrize("kind", ["yarn", "linear"])
+@pytest.mark.parametrize("name", ["qwen3", "qwen3_5"])
+def test_so_it_does_in_a_gguf_file_of_any_family(name: str, kind: str) -> None:
+    checkpoint = gguf_spelling(name) if name == "qwen3" else converted(name)
+    before, own = blueprint(checkpoint).shape, checkpoint.config["general.architecture"]
+    keys = {f"{own}.rope.scaling.type": kind, f"{own}.rope.scaling.factor": 4.0}
+    scaled = replace(checkpoint, config=checkpoint.config | keys)
+    assert blueprint(scaled).shape.context_max == 4 * before.context_max
