@@ -20,6 +20,7 @@ from msgspec import Meta, Struct
 
 from coeld import __version__
 from coeld.errors import BadChecksum, FetchFailed
+from coeld.importing.sources.hub_failures import CHECK_PROXY, reason_of, remedy_for
 from coeld.importing.sources.hub_reference import PREFIX, HubReference
 
 T = TypeVar("T")
@@ -156,18 +157,18 @@ class Repository:
                     at += len(piece)
                     if at >= end:
                         return
-            reason = "the response ended early"
+            reason, remedy = "the response ended early", "check the connection"
         except requests.RequestException as exc:
-            reason = _reason(exc)
+            reason, remedy = reason_of(exc), remedy_for(exc, constants.ENDPOINT)
         raise _Transient(
-            f"the download of {file.path} was cut off ({reason}): check the connection and run "
-            "the same command again to resume."
+            f"the download of {file.path} was cut off ({reason}): {remedy}. Run the same command "
+            "again to resume."
         )
 
     def _json(self, url: str, kind: type[T], failures: int = 0) -> tuple[T, str]:
         """Returns a response of the API, and the query string of its next page."""
         if constants.HF_HUB_OFFLINE:
-            raise self._unreachable("HF_HUB_OFFLINE is set")
+            raise self._unreachable("HF_HUB_OFFLINE is set", "unset that variable")
         try:
             with self._get(url, {}) as response:
                 following = urlsplit(response.links.get("next", {}).get("url", ""))
@@ -176,9 +177,12 @@ class Repository:
             _back_off(exc, failures)
             return self._json(url, kind, failures + 1)
         except requests.RequestException as exc:
-            raise self._unreachable(_reason(exc)) from exc
+            raise self._unreachable(reason_of(exc), remedy_for(exc, constants.ENDPOINT)) from exc
         except msgspec.DecodeError as exc:
-            raise self._unreachable("something else answered, perhaps a login page") from exc
+            remedy = "sign in to this network, or check HF_ENDPOINT and the proxy variables"
+            raise self._unreachable(
+                "something else answered, perhaps a login page", remedy
+            ) from exc
 
     def _get(self, url: str, headers: dict[str, str]) -> requests.Response:
         timeout = CONNECT_S, constants.HF_HUB_DOWNLOAD_TIMEOUT
@@ -188,11 +192,11 @@ class Repository:
             raise _refusal(response, self.reference)
         return response
 
-    def _unreachable(self, reason: str) -> FetchFailed:
+    def _unreachable(self, reason: str, remedy: str) -> FetchFailed:
         return FetchFailed(
             f"the hub could not be asked for {self._name} ({reason}), and its cache has no "
-            "complete copy: try again when this device is online. Without internet, copy the "
-            "model's folder or GGUF file to it, and run `coeld model add PATH` there."
+            f"complete copy: {remedy}. Without the hub, copy the model's folder or GGUF file to "
+            "this device, and run `coeld model add PATH`."
         )
 
 
@@ -215,13 +219,6 @@ def _back_off(exc: _Transient, failures: int) -> None:
     time.sleep(max(RETRY_PAUSES_S[failures], exc.wait_s))
 
 
-def _reason(exc: BaseException) -> str:
-    """Returns the root cause, since the outer messages hold long signed URLs."""
-    while inner := exc.__cause__ or exc.__context__:
-        exc = inner
-    return " ".join(str(getattr(exc, "strerror", None) or exc).split())[:120]
-
-
 def _refusal(response: requests.Response, reference: HubReference) -> FetchFailed:
     name, status = reference.repository, response.status_code
     code = response.headers.get("X-Error-Code")
@@ -240,6 +237,13 @@ def _refusal(response: requests.Response, reference: HubReference) -> FetchFaile
     if status >= 500:
         return _Transient(
             f"the hub could not serve {name} (HTTP {status}): run the same command later to resume."
+        )
+    if status == 407:
+        return FetchFailed(f"a proxy demands a login (HTTP 407): {CHECK_PROXY}.")
+    if status not in (401, 404):
+        return FetchFailed(
+            f"the request for {name} was refused (HTTP {status}): check that HF_TOKEN, if set, may "
+            "read it, and that no firewall, proxy or mirror blocks it."
         )
     return FetchFailed(
         f"the hub has no model {name}, or does not show it to you (HTTP {status}): check the "
