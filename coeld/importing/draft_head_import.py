@@ -14,11 +14,12 @@ from coeld.errors import BadModelFile, UnsupportedModel
 from coeld.importing.families.settings import is_number, text_config
 from coeld.importing.formats.checkpoint import Checkpoint
 from coeld.importing.progress import Progress
+from coeld.importing.quantize.losses import Loss, losses_of
 from coeld.importing.quantize.precision import DEFAULT_BITS, Precision, plan_import
-from coeld.importing.quantize.requantizer import before_head, matrix
+from coeld.importing.quantize.requantizer import Role, before_head, matrix
 from coeld.importing.quantize.stripes import in_lot_order
 from coeld.store.draft_head import DraftHead
-from coeld.store.onnx_blobs import Blob, linear_blob
+from coeld.store.onnx_blobs import FLOAT_BITS, Blob, linear_blob
 from coeld.store.shape import Shape, head_form
 from coeld.store.store import Store
 
@@ -72,6 +73,14 @@ class DraftHeadImport:
         self.paths = {tensor.path for tensor in own.values()}
         self.installed_bytes = sum(tensor.bytes for tensor in own.values())
         """The size in the source serves as an estimate."""
+
+    def losses(self) -> list[Loss]:
+        roles = Role.EXPERTS, Role.TRUNK
+        widths = {
+            loss.bits for role in roles for loss in losses_of(self._plan, self._builder, role)
+        }
+        widths = (widths | {self._form.bits}) - {FLOAT_BITS}
+        return [Loss(bits, "matrices of the draft head") for bits in widths]
 
     def run(self, store: Store, progress: Progress) -> DraftHead:
         """The caller holds the store's lock. Raises ModelError."""

@@ -74,7 +74,7 @@ def install(
             try:
                 if options.part:
                     return _add_part(staging, source, name, options.part, options, hooks)
-                if options.damaged and not options.update:
+                if options.repairs:
                     return _import(staging, source, name, options, hooks)
                 return _import_and_record(staging, source, name, options, hooks)
             except DiskFull as exc:
@@ -144,13 +144,11 @@ def _import(
     staging: Staging, source: ModelSource, name: str, options: InstallOptions, hooks: InstallHooks
 ) -> Manifest | EncoderManifest:
     from coeld.importing.encoders.encoder_import import EncoderFolder, EncoderImport
-    from coeld.importing.families import blueprint
-    from coeld.importing.families.drawing import untie_trained_head
-    from coeld.importing.importer import import_checkpoint, installed_bytes, require_new
+    from coeld.importing.importer import require_new
     from coeld.importing.omissions import omissions
+    from coeld.importing.quantize.losses import Loss, loss_lines
 
-    repair = options.damaged and not options.update
-    may_exist = options.update or repair
+    may_exist = options.update or options.repairs
     is_chat_model = require_new(staging, name, may_exist)
     is_encoder = name in Encoders(staging).names()
     if is_encoder and not may_exist:
@@ -158,47 +156,70 @@ def _import(
     with _opened(source, staging, hooks.progress) as (checkpoint, download):
         checkpoint.source = source.title or checkpoint.source
         checkpoint.licence = source.entry.licence if source.entry else checkpoint.licence
-        before = installed(staging, name) if repair else None
+        before = installed(staging, name) if options.repairs else None
         if before and before.source.partition("@")[0] != checkpoint.source.partition("@")[0]:
             raise _not_repaired(before)
-        if isinstance(checkpoint, EncoderFolder):
-            if is_chat_model:
-                raise _taken(name, "a chat model")
-            encoder = EncoderImport(checkpoint, _encoder_bits(options, source) == 8)
-            for line in omissions(checkpoint, encoder.unused):
-                hooks.notify(line)
-            _reserve(name, encoder.installed_bytes, staging, download, hooks)
-            return encoder.run(staging, name, hooks.progress, repair)
-        if is_encoder:
-            raise _taken(name, "an embedding model")
-        if options.budget_bytes:
-            size = _size_within(checkpoint, options.budget_bytes, options)
-        else:
-            precision = choose_precision(checkpoint, _with_bits(options, source, checkpoint), hooks)
-            size = installed_bytes(checkpoint, precision)
-        vision = _vision_if_any(checkpoint, source, options, hooks)
-        head = _head_if_any(checkpoint, options, hooks)
-        for line in omissions(checkpoint, _unused_tensors(checkpoint, vision, head)):
-            hooks.notify(line)
-        if download:
-            download.keep({*checkpoint.files, *(vision.paths if vision else ())})
-        size += sum(part.installed_bytes for part in (vision, head) if part)
-        _reserve(name, size, staging, download, hooks)
-        if untie_trained_head(blueprint(checkpoint)):  # it reads weights, so it needs the download
-            hooks.notify("its lm_head differs from its embedding: ignoring tie_word_embeddings")
-        if options.budget_bytes:
-            precision = choose_precision(checkpoint, options, hooks)
-        return import_checkpoint(
-            staging,
-            checkpoint,
-            name,
-            hooks.progress,
-            precision=precision,
-            update=options.update,
-            repair=repair,
-            vision=vision,
-            draft_head=head,
-        )
+        if not isinstance(checkpoint, EncoderFolder):
+            if is_encoder:
+                raise _taken(name, "an embedding model")
+            return _import_chat_model(staging, source, checkpoint, download, name, options, hooks)
+        if is_chat_model:
+            raise _taken(name, "a chat model")
+        quantized = _encoder_bits(options, source) == 8
+        encoder = EncoderImport(checkpoint, quantized)
+        hooks.notify_all(omissions(checkpoint, encoder.unused))
+        hooks.notify_all(loss_lines([Loss(8, "its matrices")] if quantized else []))
+        _reserve(name, encoder.installed_bytes, staging, download, hooks)
+        return encoder.run(staging, name, hooks.progress, options.repairs)
+
+
+def _import_chat_model(
+    staging: Staging,
+    source: ModelSource,
+    checkpoint: "Checkpoint",
+    download: "Download | None",
+    name: str,
+    options: InstallOptions,
+    hooks: InstallHooks,
+) -> Manifest:
+    """Reports all that the headers tell before the download starts."""
+    from coeld.importing.families import blueprint
+    from coeld.importing.families.drawing import untie_trained_head
+    from coeld.importing.importer import import_checkpoint, installed_bytes
+    from coeld.importing.omissions import omissions
+    from coeld.importing.quantize.losses import loss_report
+
+    if options.budget_bytes:
+        size = _size_within(checkpoint, options.budget_bytes, options)
+    else:
+        precision = choose_precision(checkpoint, _with_bits(options, source, checkpoint), hooks)
+        size = installed_bytes(checkpoint, precision)
+    vision = _vision_if_any(checkpoint, source, options, hooks)
+    head = _head_if_any(checkpoint, options, hooks)
+    hooks.notify_all(omissions(checkpoint, _unused_tensors(checkpoint, vision, head)))
+    losses = [loss for part in (vision, head) if part for loss in part.losses()]
+    if not options.budget_bytes:
+        hooks.notify_all(loss_report(checkpoint, precision, losses))
+    if download:
+        download.keep({*checkpoint.files, *(vision.paths if vision else ())})
+    size += sum(part.installed_bytes for part in (vision, head) if part)
+    _reserve(name, size, staging, download, hooks)
+    if untie_trained_head(blueprint(checkpoint)):  # it reads weights, so it needs the download
+        hooks.notify("its lm_head differs from its embedding: ignoring tie_word_embeddings")
+    if options.budget_bytes:
+        precision = choose_precision(checkpoint, options, hooks)
+        hooks.notify_all(loss_report(checkpoint, precision, losses))
+    return import_checkpoint(
+        staging,
+        checkpoint,
+        name,
+        hooks.progress,
+        precision=precision,
+        update=options.update,
+        repair=options.repairs,
+        vision=vision,
+        draft_head=head,
+    )
 
 
 def _unused_tensors(
@@ -276,6 +297,7 @@ def _add_part(
     from coeld.importing.draft_head_import import DraftHeadImport
     from coeld.importing.encoders.vision_import import VisionImport
     from coeld.importing.omissions import warning
+    from coeld.importing.quantize.losses import loss_lines
 
     manifest = staging.manifest(name)
     if getattr(manifest, field):
@@ -288,14 +310,29 @@ def _add_part(
             part = VisionImport(found, manifest.shape, tokenizer, options.bits != 32)
         else:
             part = DraftHeadImport(checkpoint, manifest.shape, options.bits, options.trunk_bits)
-        for line in warning("tensors", part.unused):
-            hooks.notify(line)
+        hooks.notify_all(warning("tensors", part.unused))
+        hooks.notify_all(loss_lines(part.losses()))
+        for flag in _without_effect(options):
+            hooks.notify(f"warning: {flag} has no effect when only a {PARTS[field]} is added")
         if download:
             download.keep(part.paths)
         _reserve(manifest.name, part.installed_bytes, staging, download, hooks)
         whole = structs.replace(manifest, **{field: part.run(staging, hooks.progress)})
         staging.save(whole)
         return whole
+
+
+def _without_effect(options: InstallOptions) -> list[str]:
+    """Returns the options that do not apply to the part that is added."""
+    given = {
+        "--update": options.update,
+        "--slices": options.slices,
+        "--budget": options.budget_bytes,
+    }
+    if options.part == "vision":
+        given["--trunk-bits"] = options.trunk_bits
+        given[f"--bits {options.bits}"] = options.bits not in (None, 8, 32)
+    return [flag for flag, value in given.items() if value]
 
 
 def _vision_source(checkpoint: "Checkpoint", source: ModelSource) -> "Checkpoint":

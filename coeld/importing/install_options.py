@@ -4,7 +4,7 @@ With a budget, a calibration text shows which experts matter (`quantize.importan
 with the least expected error are chosen (`quantize.allocation`).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -43,6 +43,11 @@ class InstallOptions:
     calibration_text: Path | None = None
     """Is required with `budget_bytes`."""
 
+    @property
+    def repairs(self) -> bool:
+        """Returns whether only the missing files of the installed model are to be written."""
+        return self.damaged and not self.update
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InstallHooks:
@@ -58,6 +63,10 @@ class InstallHooks:
     on_allocation: "Callable[[Allocation, WidthPlan], None] | None" = None
     """Receives the widths that were chosen within a budget."""
 
+    def notify_all(self, lines: Iterable[str]) -> None:
+        for line in lines:
+            self.notify(line)
+
 
 def choose_precision(
     checkpoint: "Checkpoint", options: InstallOptions, hooks: InstallHooks
@@ -67,8 +76,6 @@ def choose_precision(
 
     if options.budget_bytes is not None:
         return _fit_budget(checkpoint, options.budget_bytes, options, hooks)
-    if options.slices and not options.bits:
-        _warn_of_cut_blocks(checkpoint, options.slices, hooks)
     return Precision(options.bits, options.trunk_bits, slices=options.slices)
 
 
@@ -111,16 +118,3 @@ def _fit_budget(
     if hooks.on_allocation:
         hooks.on_allocation(allocation, chosen)
     return Precision(chosen.table, trunk_bits, statistics, options.slices)
-
-
-def _warn_of_cut_blocks(checkpoint: "Checkpoint", slices: int, hooks: InstallHooks) -> None:
-    from coeld.importing.families import blueprint
-    from coeld.importing.quantize.precision import source_block
-
-    plan = blueprint(checkpoint, slices)
-    block = source_block(plan)
-    if block and plan.shape.expert_width % block:
-        hooks.notify(
-            f"--slices {slices} cuts this file's blocks of {block} weights, so it is stored "
-            "in 8 bits. Leave the option out to keep its size."
-        )

@@ -72,6 +72,9 @@ class NgramImport:
             what = f"its n-gram table has {rows} rows, and its hash needs {table.rows}"
             raise unusable(source.source, "model", what)
         self.installed_bytes = table.bytes
+        widths = {Type.Q8_0: 8, Type.Q4_0: 4}
+        self.rounded_bits = 0 if self._type.name == self._kept else widths.get(self._type, 0)
+        """The rows are rounded to this width. It is 0 if they keep their values."""
 
     def run(self, store: Store, journal: Journal, progress: Progress) -> NgramTable:
         """Write the parts that the journal lacks. The caller holds the store's lock. Raises

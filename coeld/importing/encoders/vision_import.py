@@ -12,6 +12,7 @@ from coeld.importing.encoders.vision_graph import VisionGraph
 from coeld.importing.formats.checkpoint import Checkpoint
 from coeld.importing.formats.gguf import GgufFile
 from coeld.importing.progress import Progress
+from coeld.importing.quantize.losses import Loss
 from coeld.store.shape import Shape
 from coeld.store.store import Store
 from coeld.store.vision import IMAGE_TOKEN, Vision
@@ -58,7 +59,7 @@ class VisionImport:
         if f'"{IMAGE_TOKEN[family]}"'.encode() not in tokenizer:
             raise UnsupportedModel(f"{source.source} is the vision encoder of another model.")
         self.config = read_vision_config(source, family, shape)
-        self._graph = VisionGraph(self.config, quantized)
+        self._graph, self._quantized = VisionGraph(self.config, quantized), quantized
         self.installed_bytes = self._graph.weights_bytes
         self.used = set(self.config.names.values())
         self.unused = source.tensors.keys() - self.used if source.kind == "gguf" else set()
@@ -68,6 +69,9 @@ class VisionImport:
     def paths(self) -> set[Path]:
         """Returns the files that the import reads."""
         return {self.config.checkpoint.tensors[name].path for name in self.config.names.values()}
+
+    def losses(self) -> list[Loss]:
+        return [Loss(8, "the vision encoder")] if self._quantized else []
 
     def run(self, store: Store, progress: Progress) -> Vision:
         """The caller holds the store's lock. Raises ModelError."""

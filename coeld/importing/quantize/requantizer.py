@@ -6,6 +6,7 @@ experts, or one expert and the quantized stripes that wait for their lots.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from enum import Enum
 from typing import Any
 
 import numpy as np
@@ -32,6 +33,14 @@ from coeld.store.shape import (
 Weights = dict[str, Any]
 
 
+class Role(Enum):
+    """Divides the matrices by the option that sets their width, and names them for people."""
+
+    EXPERTS = "the experts"
+    TRUNK = "attention and shared experts"
+    ENDS = "the embedding and LM head"
+
+
 @dataclass
 class Requantizer:
     _plan: Blueprint
@@ -44,6 +53,14 @@ class Requantizer:
     def rounds(self) -> bool:
         """Returns whether any weight is quantized."""
         return {self._trunk_bits, *(bits for row in self._bits for bits in row)} != {FLOAT_BITS}
+
+    def rounded_bits(self, role: Role, _kind: str) -> set[int]:
+        """Returns the widths that matrices of this role get. 32 keeps their values."""
+        shape = self._plan.shape
+        if role == Role.EXPERTS:
+            return {bits for row in self._bits[shape.dense_layers :] for bits in row}
+        head_bits = head_form(shape.hidden, self._trunk_bits).bits
+        return {self._trunk_bits if role == Role.TRUNK else head_bits}
 
     def vocabulary_blob(self, name: str) -> Blob:
         """Builds the blob of the "head" or the "embedding"."""

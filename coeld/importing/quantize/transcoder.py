@@ -18,7 +18,7 @@ from coeld.importing.families.drawing import Blueprint
 from coeld.importing.families.family import TensorSource
 from coeld.importing.formats import ggml_blocks
 from coeld.importing.quantize.allocation import trunk_bytes
-from coeld.importing.quantize.requantizer import Requantizer
+from coeld.importing.quantize.requantizer import Requantizer, Role
 from coeld.importing.quantize.stripes import lot_blobs, with_small_router, with_whole_bias
 from coeld.store import tiles
 from coeld.store.onnx_blobs import FLOAT_BITS, Blob, Weights, linear_blob
@@ -46,6 +46,14 @@ class Transcoder:
     def __init__(self, plan: Blueprint, trunk_bits: int | None) -> None:
         self._plan, self._checkpoint, self._trunk_bits = plan, plan.checkpoint, trunk_bits
         self._float32 = Requantizer(plan, (), FLOAT_BITS) if trunk_bits == FLOAT_BITS else None
+
+    def rounded_bits(self, role: Role, kind: str) -> set[int]:
+        """Returns the width to which a matrix of this `TensorSource.kind` is rounded, or 32 if it
+        keeps its values."""
+        if self._float32 and role != Role.EXPERTS:
+            return {FLOAT_BITS}
+        fmt = _format_of(kind, self._trunk_bits if role == Role.TRUNK else None)
+        return {FLOAT_BITS if fmt == kind else TILE_FORMATS[fmt].bits}
 
     def vocabulary_blob(self, name: str) -> Blob:
         """Builds the blob of the "head" or the "embedding"."""
@@ -111,7 +119,7 @@ class Transcoder:
         return _Group(sources, matrices, prefix)
 
     def _format(self, source: TensorSource, prefix: str, bits: int | None = None) -> str:
-        return f"Q{bits}_0" if bits else source.kind(self._checkpoint, prefix) or "Q8_0"
+        return _format_of(source.kind(self._checkpoint, prefix), bits)
 
     def _bytes(self, group: _Group) -> int:
         sources, matrices, prefix, bits = group
@@ -158,6 +166,10 @@ class Transcoder:
                 f"tensor {name} of {self._checkpoint.source} holds infinities or NaN: the file is "
                 "damaged. Get it again."
             ) from None
+
+
+def _format_of(kind: str, bits: int | None) -> str:
+    return f"Q{bits}_0" if bits else kind or "Q8_0"
 
 
 def _slice(name: str, weight: Tiled | NDArray[Any], index: int, count: int) -> Tiled | NDArray[Any]:
