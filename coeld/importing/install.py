@@ -14,6 +14,7 @@ from msgspec import structs
 
 from coeld.errors import BadModelFile, BadRequest, DiskFull, ModelError, UnsupportedModel
 from coeld.importing.install_options import InstallHooks, InstallOptions, choose_precision
+from coeld.importing.own_template import OwnTemplate
 from coeld.importing.progress import Progress, stage_of
 from coeld.importing.sources.catalogue import entry_for
 from coeld.importing.sources.ollama import PREFIX, OllamaModel, canonical
@@ -35,13 +36,15 @@ PARTS: Final = {"vision": "vision encoder", "draft_head": "draft head"}
 """Names the parts that can be added to an installed model, by their fields in the manifest."""
 
 
-def usable_source(text: str, notify: Callable[[str], None]) -> ModelSource:
+def usable_source(
+    text: str, notify: Callable[[str], None], template: OwnTemplate | None = None
+) -> ModelSource:
     """Resolves a source. Ollama stores some models in a dialect of its own; if its file is refused,
     a name that the catalogue knows means the catalogue's. Raises ModelError."""
     try:
         source = resolve(text)
         if source.from_ollama and entry_for(source.title):
-            _check_gguf(source.from_ollama.weights, source.title)
+            _check_gguf(source.from_ollama.weights, source.title, template)
         return source
     except (BadModelFile, UnsupportedModel) as exc:
         if (entry := entry_for(PREFIX + canonical(text.strip()))) is None:
@@ -55,12 +58,12 @@ def usable_source(text: str, notify: Callable[[str], None]) -> ModelSource:
         return from_catalogue(entry)
 
 
-def _check_gguf(path: Path, title: str) -> None:
+def _check_gguf(path: Path, title: str, template: OwnTemplate | None) -> None:
     from coeld.importing.encoders.encoder_import import open_local
     from coeld.importing.families import blueprint
 
     checkpoint = open_local(path)
-    checkpoint.source = title
+    checkpoint.source, checkpoint.own_template = title, template
     checkpoint.vocabulary(blueprint(checkpoint).shape.vocab)
 
 
@@ -117,7 +120,7 @@ def _import_and_record(
         if isinstance(manifest, Manifest):
             record_stamp(staging, manifest, stamp)
             if source.from_ollama:
-                _keep_modelfile(staging, source.from_ollama, manifest, hooks)
+                _keep_modelfile(staging, source.from_ollama, manifest, options, hooks)
 
     try:
         manifest = _import(staging, source, name, options, hooks)
@@ -129,14 +132,19 @@ def _import_and_record(
 
 
 def _keep_modelfile(
-    store: Store, model: OllamaModel, manifest: Manifest, hooks: InstallHooks
+    store: Store,
+    model: OllamaModel,
+    manifest: Manifest,
+    options: InstallOptions,
+    hooks: InstallHooks,
 ) -> None:
     hooks.save_defaults(store, manifest.name, model.defaults)
     if model.defaults:
         hooks.notify(f"kept from its Modelfile: {', '.join(model.defaults.given())}")
     if model.omitted:
         replaced = "TEMPLATE" in model.omitted and manifest.chat_template
-        instead = "; the GGUF file's chat template is used" if replaced else ""
+        whose = "your" if options.chat_template else "the GGUF file's"
+        instead = f"; {whose} chat template is used" if replaced else ""
         hooks.notify(f"not kept from its Modelfile: {', '.join(model.omitted)}{instead}")
 
 
@@ -153,7 +161,7 @@ def _import(
     is_encoder = name in Encoders(staging).names()
     if is_encoder and not may_exist:
         raise _taken(name, "an embedding model", "replace it with --update, ")
-    with _opened(source, staging, hooks.progress) as (checkpoint, download):
+    with _opened(source, staging, hooks.progress, options.chat_template) as (checkpoint, download):
         checkpoint.source = source.title or checkpoint.source
         checkpoint.licence = source.entry.licence if source.entry else checkpoint.licence
         before = installed(staging, name) if options.repairs else None
@@ -183,18 +191,22 @@ def _import_chat_model(
     hooks: InstallHooks,
 ) -> Manifest:
     """Reports all that the headers tell before the download starts."""
+    from coeld.importing.chat_check import chat_warnings
     from coeld.importing.families import blueprint
     from coeld.importing.families.drawing import untie_trained_head
     from coeld.importing.importer import import_checkpoint, installed_bytes
     from coeld.importing.omissions import omissions
     from coeld.importing.quantize.losses import loss_report
 
+    words = checkpoint.vocabulary(blueprint(checkpoint).shape.vocab)
+    before = staging.manifest(name) if options.update and name in staging.names() else None
+    hooks.notify_all(chat_warnings(checkpoint, words, name, before))
     if options.budget_bytes:
         size = _size_within(checkpoint, options.budget_bytes, options)
     else:
         precision = choose_precision(checkpoint, _with_bits(options, source, checkpoint), hooks)
         size = installed_bytes(checkpoint, precision)
-    vision = _vision_if_any(checkpoint, source, options, hooks)
+    vision = _vision_if_any(checkpoint, words.json if words else b"", source, options, hooks)
     head = _head_if_any(checkpoint, options, hooks)
     hooks.notify_all(omissions(checkpoint, _unused_tensors(checkpoint, vision, head)))
     losses = [loss for part in (vision, head) if part for loss in part.losses()]
@@ -250,7 +262,11 @@ def _size_within(checkpoint: "Checkpoint", budget_bytes: int, options: InstallOp
 
 
 def _vision_if_any(
-    checkpoint: "Checkpoint", source: ModelSource, options: InstallOptions, hooks: InstallHooks
+    checkpoint: "Checkpoint",
+    tokenizer: bytes,
+    source: ModelSource,
+    options: InstallOptions,
+    hooks: InstallHooks,
 ) -> "VisionImport | None":
     """A model whose encoder cannot be used is installed for text."""
     from coeld.importing.encoders.vision_config import family_of
@@ -261,9 +277,7 @@ def _vision_if_any(
         found = _vision_source(checkpoint, source)
         if found is checkpoint and not family_of(checkpoint):
             return None
-        shape = blueprint(checkpoint).shape
-        words = checkpoint.vocabulary(shape.vocab)
-        return VisionImport(found, shape, words.json if words else b"", options.bits != 32)
+        return VisionImport(found, blueprint(checkpoint).shape, tokenizer, options.bits != 32)
     except (BadModelFile, UnsupportedModel) as exc:
         hooks.notify(f"installing it for text only: {exc}")
         return None
@@ -329,6 +343,7 @@ def _without_effect(options: InstallOptions) -> list[str]:
         "--slices": options.slices,
         "--budget": options.budget_bytes,
     }
+    given["--chat-template"] = bool(options.chat_template)
     if options.part == "vision":
         given["--trunk-bits"] = options.trunk_bits
         given[f"--bits {options.bits}"] = options.bits not in (None, 8, 32)
@@ -351,15 +366,17 @@ def _vision_source(checkpoint: "Checkpoint", source: ModelSource) -> "Checkpoint
 
 
 def _opened(
-    source: ModelSource, staging: Staging, progress: Progress
+    source: ModelSource, staging: Staging, progress: Progress, template: OwnTemplate | None = None
 ) -> AbstractContextManager[tuple["Checkpoint", "Download | None"]]:
     if isinstance(source.location, Path):
         from coeld.importing.encoders.encoder_import import open_local
 
-        return nullcontext((open_local(source.location), None))
+        checkpoint = open_local(source.location)
+        checkpoint.own_template = template
+        return nullcontext((checkpoint, None))
     from coeld.importing.sources.hub import open_hub
 
-    return open_hub(source.location, staging, progress, source.entry)
+    return open_hub(source.location, staging, progress, source.entry, template)
 
 
 def _reserve(
@@ -376,6 +393,8 @@ def _reserve(
 
 
 def _encoder_bits(options: InstallOptions, source: ModelSource) -> int:
+    if options.chat_template:
+        raise BadRequest("an embedding model has no chat template: leave out --chat-template.")
     if (
         options.bits not in (None, 8, 32)
         or options.trunk_bits

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from coeld.errors import BadRequest, ConfigError
+from coeld.importing.own_template import OwnTemplate
 from coeld.importing.progress import Progress
 from coeld.settings.text_files import read_text
 from coeld.store.store import Store
@@ -42,6 +43,7 @@ class InstallOptions:
     budget_bytes: int | None = None
     calibration_text: Path | None = None
     """Is required with `budget_bytes`."""
+    chat_template: OwnTemplate | None = None
 
     @property
     def repairs(self) -> bool:

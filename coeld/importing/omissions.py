@@ -12,7 +12,7 @@ from coeld.importing.encoders.encoder_config import LENGTH, MODULES, PROMPTS
 from coeld.importing.formats import gguf_vocabulary
 from coeld.importing.formats.checkpoint import Checkpoint
 from coeld.importing.formats.hf_folder import COMPARED, INDEX, PROCESSORS, HfFolder
-from coeld.importing.formats.hf_vocabulary import unused_settings
+from coeld.importing.formats.hf_vocabulary import unused_settings, unused_templates
 from coeld.importing.formats.vocabulary import recommended
 
 NAMES_MAX: Final = 8
@@ -49,6 +49,10 @@ def omissions(checkpoint: Checkpoint, unused_tensors: Collection[str]) -> Iterat
     if isinstance(checkpoint, HfFolder):
         files = _unused_files(checkpoint)
         settings = [*unused_settings(checkpoint), *_unused_generation_keys(checkpoint)]
+        if own := checkpoint.own_template:
+            files -= {own.file_name}
+        else:
+            settings += unused_templates(checkpoint)
     else:
         files = OLLAMA_FILES & checkpoint.neighbours
         settings = [*gguf_vocabulary.unused_settings(checkpoint)]

@@ -21,6 +21,12 @@ INDENTATION_MAX: Final = 4 << 20
 """`tojson` may indent one prompt by this many characters. A deeply nested value of two bytes can
 take a thousand."""
 
+TEMPLATE_ERRORS: Final = (
+    *(TemplateError, TypeError, ValueError, LookupError, AttributeError),
+    *(ArithmeticError, RecursionError),
+)
+"""A template's code raises these for messages that it was not written for."""
+
 _indentation: WeakKeyDictionary[nodes.EvalContext, int] = WeakKeyDictionary()
 """Counts those characters for each rendering that is under way."""
 
@@ -51,9 +57,7 @@ def checked(written: str, tokens: Mapping[str, str], source: str) -> str:
     except ValueError as exc:
         raise UnsupportedModel(
             f"the chat template of {source} cannot be read ({str(exc)[:200]}), so the model "
-            "cannot chat. Correct or remove it: chat_template.jinja or the key "
-            "chat_template of tokenizer_config.json in a folder, tokenizer.chat_template in a GGUF "
-            "file (gguf-new-metadata writes a copy with another)."
+            "cannot chat. Give a correct Jinja template with `coeld model add --chat-template FILE`."
         ) from exc
     return template
 

@@ -20,6 +20,7 @@ from coeld.errors import BadModelFile, ModelError
 from coeld.importing.formats.files import LOCAL, Files
 from coeld.importing.formats.ggml_types import widened
 from coeld.importing.formats.vocabulary import Vocabulary
+from coeld.importing.own_template import OwnTemplate
 
 T = TypeVar("T")
 
@@ -67,6 +68,8 @@ class Checkpoint(ABC):
         """Lists all files that an import depends on."""
         self.neighbours: frozenset[str] = frozenset()
         """Names the files of its folder or repository. Those of subfolders contain a slash."""
+        self.own_template: OwnTemplate | None = None
+        """If set, the source's chat template is not read."""
 
     @abstractmethod
     def vocabulary(self, rows: int) -> Vocabulary | None:

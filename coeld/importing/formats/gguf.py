@@ -96,7 +96,7 @@ class GgufFile(Checkpoint):
                 self._add(found.path, found.tensors)
 
     def vocabulary(self, rows: int) -> Vocabulary | None:
-        return read_vocabulary(self, rows)
+        return read_vocabulary(self, rows, self.own_template)
 
 
 def _all_parts(found: "_Header", files: Files) -> "list[_Header]":

@@ -10,6 +10,7 @@ from typing import Any, Final
 from coeld.errors import BadModelFile, UnsupportedModel
 from coeld.importing.formats.checkpoint import Checkpoint, expect
 from coeld.importing.formats.vocabulary import Vocabulary, compiled, end_tokens, recommended
+from coeld.importing.own_template import OwnTemplate
 from coeld.importing.sources.catalogue import sampling_for
 from coeld.store.chat_template import checked
 
@@ -122,7 +123,9 @@ WITH_BOS: Final = frozenset({"llama-bpe", "tekken"})
 """Texts begin with BOS, unless the file says otherwise."""
 
 
-def read_vocabulary(file: Checkpoint, vocab: int) -> Vocabulary | None:
+def read_vocabulary(
+    file: Checkpoint, vocab: int, own: OwnTemplate | None = None
+) -> Vocabulary | None:
     """Returns the file's tokenizer, or None. `vocab` is the number of rows of the embedding.
 
     Raises BadModelFile or UnsupportedModel.
@@ -162,16 +165,18 @@ def read_vocabulary(file: Checkpoint, vocab: int) -> Vocabulary | None:
         bos = 1 if bos is None else bos
         eos = 2 if eos is None else eos
     named = (eos, _token(file, "eot", vocab), _token(file, "eom", vocab))
-    template = expect(file, "tokenizer.chat_template", str, lambda _: True, "")
+    ends = end_tokens(named, control, eos)
+    template = own.text if own else expect(file, "tokenizer.chat_template", str, lambda _: True, "")
     add_bos = expect(file, "tokenizer.ggml.add_bos_token", bool, lambda _: True, begins)
     sampling = {name: file.config.get(key) for name, key in SAMPLING.items()}
     return Vocabulary(
         json=compiled(parts, file.source)[0],
         bos_token=bos,
-        eos_tokens=end_tokens(named, control, eos),
+        eos_tokens=ends,
         add_bos=add_bos or kind == GEMMA,  # whatever its file says, as in llama.cpp
         chat_template=checked(template, _others(file, tokens), file.source) or None,
         sampling=recommended(sampling | sampling_for(file.source)),
+        eos_texts=tuple(tokens[end] for end in ends if end < vocab),
     )
 
 

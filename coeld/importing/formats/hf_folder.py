@@ -67,7 +67,7 @@ class HfFolder(Checkpoint, Folder):
         return found[1] if head.startswith("---") and found else "unknown"
 
     def vocabulary(self, rows: int) -> Vocabulary | None:
-        return read_vocabulary(self, text_config(self.config), rows)
+        return read_vocabulary(self, text_config(self.config), rows, self.own_template)
 
 
 def check_quantization(config: Mapping[str, Any], source: str) -> None:

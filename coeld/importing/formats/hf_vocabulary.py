@@ -17,6 +17,7 @@ from coeld.errors import BadModelFile, UnsupportedModel
 from coeld.importing.formats.checkpoint import impossible
 from coeld.importing.formats.folder import Folder
 from coeld.importing.formats.vocabulary import Vocabulary, compiled, end_tokens, recommended
+from coeld.importing.own_template import OwnTemplate
 from coeld.store.chat_template import checked
 
 COMPATIBLE = "tokenizer-compat"
@@ -25,7 +26,9 @@ NO_TOKEN = "is no token"
 OTHER_TOKENS = ("unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
 
 
-def read_vocabulary(folder: Folder, config: Mapping[str, Any], rows: int) -> Vocabulary | None:
+def read_vocabulary(
+    folder: Folder, config: Mapping[str, Any], rows: int, template: OwnTemplate | None
+) -> Vocabulary | None:
     """Returns the folder's tokenizer, or None. `config` is the model's, and `rows` counts the
     embedding's rows. Raises BadModelFile, UnsupportedModel."""
     holder = _holder(folder, "tokenizer.json")
@@ -62,24 +65,32 @@ def read_vocabulary(folder: Folder, config: Mapping[str, Any], rows: int) -> Voc
     eos, added = named("eos_token"), tokenizer.get_added_tokens_decoder()
     control = {token.content: index for index, token in added.items() if token.special}
     others = {key: text for key in OTHER_TOKENS if isinstance(text := _text(own.get(key)), str)}
+    ends = end_tokens((eos, *numbered("eos_token_id")), control, eos)
+    written = template.text if template else _chat_template(folder, own)
     return Vocabulary(
         json=data,
         bos_token=bos,
-        eos_tokens=end_tokens((eos, *numbered("eos_token_id")), control, eos),
+        eos_tokens=ends,
         add_bos=bos is not None and _add_bos(own.get("add_bos_token"), tokenizer, bos),
-        chat_template=checked(_chat_template(folder, own), others, folder.source) or None,
+        chat_template=checked(written, others, folder.source) or None,
         sampling=recommended(generation),
+        eos_texts=tuple(filter(None, map(tokenizer.id_to_token, ends))),
     )
 
 
-def unused_settings(folder: Folder) -> Iterator[str]:
-    """Yields what the tokenizer's other files say beyond, or against, what the import takes."""
+def unused_templates(folder: Folder) -> Iterator[str]:
+    """Yields the folder's chat templates besides the one that an import takes."""
     own = _holder(folder, "tokenizer_config.json").json_if_any("tokenizer_config.json")
     if isinstance(templates := own.get("chat_template"), list):
         names = (one.get("name") for one in templates if isinstance(one, dict))
         yield from (f"chat template {name}" for name in names if name != "default")
     if _processor_template(folder).strip() not in ("", _chat_template(folder, own).strip()):
         yield "the template in chat_template.json"
+
+
+def unused_settings(folder: Folder) -> Iterator[str]:
+    """Yields what the tokenizer's other files say beyond, or against, what the import takes."""
+    own = _holder(folder, "tokenizer_config.json").json_if_any("tokenizer_config.json")
     if own.get("add_eos_token"):
         yield "add_eos_token in tokenizer_config.json"
     if isinstance(decoder := own.get("added_tokens_decoder"), dict):
@@ -130,9 +141,11 @@ def _chat_template(folder: Folder, config: Mapping[str, Any]) -> str:
     """Reads the template from its own file, the configuration, or else the processor's file."""
     if (holder := _holder(folder, "chat_template.jinja")).has("chat_template.jinja"):
         try:
-            return holder.text("chat_template.jinja").decode()
+            return holder.text("chat_template.jinja").decode("utf-8-sig")
         except UnicodeDecodeError as exc:
-            raise BadModelFile(f"chat_template.jinja of {folder.source} is not UTF-8.") from exc
+            raise BadModelFile(
+                f"chat_template.jinja of {folder.source} is not UTF-8. Save it as UTF-8."
+            ) from exc
     found = config.get("chat_template")
     if isinstance(found, list):
         named = {t.get("name"): t.get("template") for t in found if isinstance(t, dict)}

@@ -56,6 +56,8 @@ class Vocabulary:
     chat_template: str | None
     sampling: dict[str, float] = field(default_factory=dict)
     """Holds the author's recommendations, under the names of SAMPLING."""
+    eos_texts: tuple[str, ...] = ()
+    """Spells the `eos_tokens`."""
 
 
 def compiled(value: dict[str, Any], source: str) -> tuple[bytes, Tokenizer]:

@@ -48,6 +48,7 @@ from coeld.importing.formats.hf_folder import (
 )
 from coeld.importing.formats.hf_vocabulary import COMPATIBLE
 from coeld.importing.formats.refusals import refuse_adapter
+from coeld.importing.own_template import OwnTemplate
 from coeld.importing.progress import Progress
 from coeld.importing.sources.catalogue import CatalogueEntry
 from coeld.importing.sources.download import Download
@@ -67,7 +68,8 @@ def open_hub(
     reference: HubReference,
     staging: Staging,
     progress: Progress,
-    entry: CatalogueEntry | None = None,
+    entry: CatalogueEntry | None,
+    template: OwnTemplate | None,
 ) -> Iterator[tuple[Checkpoint, Download]]:
     """Yields a checked checkpoint, and the download to start before it is imported. Raises
     ModelError."""
@@ -85,6 +87,7 @@ def open_hub(
             else:
                 checkpoint = _open_safetensors(repository, download)
             checkpoint.neighbours = frozenset(repository.files)
+            checkpoint.own_template = template
             if not isinstance(checkpoint, EncoderFolder):
                 checkpoint.vocabulary(blueprint(checkpoint).shape.vocab)
         except (BadModelFile, UnsupportedModel) as exc:

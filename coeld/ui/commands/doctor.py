@@ -49,6 +49,7 @@ from coeld.trust import ciphers, swarm_key
 from coeld.ui.client import add_socket_options, socket_of
 from coeld.ui.host_tuning import suggestions, swarm_suggestions
 from coeld.ui.models.conflicts import conflict_checks
+from coeld.ui.models.usability import usability_checks
 from coeld.ui.render.overview import request_text
 from coeld.wire.status import Check
 from coeld.wire.status_host import SensorsStatus
@@ -128,6 +129,7 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
         state_dir = SERVICE_STATE if of_service else places(config).state_dir
         yield from _state(state_dir, arguments.fix, has_daemon=False)
         yield from _model(store, arguments.fix, _first_model(config, store))
+        yield from usability_checks(store, config.engine.context_tokens)
         yield from _unused(store, arguments.remove_unused)
         yield from conflict_checks(store, None)
         yield from _machine(config, store)
@@ -137,6 +139,7 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
     if status.engine.model or not status.weights.fetching:
         yield from _model(Store(Path(status.agent.store_dir)), arguments.fix)
         yield from _unused(Store(Path(status.agent.store_dir)), arguments.remove_unused)
+    yield from usability_checks(Store(Path(status.agent.store_dir)), config.engine.context_tokens)
     yield from conflict_checks(Store(Path(status.agent.store_dir)), status)
     yield Check("daemon", f"answers on {socket}")
     yield from _swap(Path(f"/proc/{status.engine.pid}"))

@@ -12,6 +12,7 @@ from coeld.errors import CoeldError, UnknownModel
 from coeld.host.daemon_client import STATUS_S, daemon_status, get_json
 from coeld.importing.install import PARTS, usable_source
 from coeld.importing.install_options import InstallOptions
+from coeld.importing.own_template import OwnTemplate, read_own_template
 from coeld.importing.sources.names import alias_name, find_name, model_name, name_after, parse_alias
 from coeld.store.damage import installed, needs_repair
 from coeld.store.encoders import EncoderManifest, Encoders
@@ -62,6 +63,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--update", action="store_true",
         help="make it the next version of the model of that name; running devices switch to it",
     )  # fmt: skip
+    add.add_argument(
+        "--chat-template", type=Path, metavar="FILE",
+        help="a Jinja chat template to use in place of the source's",
+    )  # fmt: skip
     only = add.add_mutually_exclusive_group()
     for part, what in PARTS.items():
         flag, text = f"--{part.replace('_', '-')}", f"only add its {what} to the installed model"
@@ -98,19 +103,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _add(args: argparse.Namespace) -> int:
     check_precision_arguments(args)
+    template = read_own_template(args.chat_template) if args.chat_template else None
     store = store_of(args)
-    source = usable_source(args.model, lambda line: print(line, file=sys.stderr))
+    source = usable_source(args.model, lambda line: print(line, file=sys.stderr), template)
     start = time.monotonic()
     name = model_name(args.name) if args.name else name_after(source.label)
     as_it_is = source.entry and not (
-        args.name or args.update or args.part or has_precision_arguments(args)
+        args.name or args.update or args.part or template or has_precision_arguments(args)
     )
     try:
         damaged = not args.part and needs_repair(store, name)
         manifest = installed(store, name) if as_it_is else None
         if manifest is None or (damaged and not _swarm_repairs(args, store, manifest)):
             manifest = install_with_progress(
-                store, source, name, _options(args, damaged), args, args.report
+                store, source, name, _options(args, damaged, template), args, args.report
             )
     except KeyboardInterrupt:
         return INTERRUPTED
@@ -118,12 +124,24 @@ def _add(args: argparse.Namespace) -> int:
         _report_encoder(store, manifest, time.monotonic() - start)
         return 0
     _report(store, manifest, time.monotonic() - start)
-    where = store_option(args, store)
-    print(f"try: coeld bench {name}{where}, or coeld run {name}{where}")
+    _suggest(store, manifest, store_option(args, store))
     return 0
 
 
-def _options(args: argparse.Namespace, damaged: bool) -> InstallOptions:
+def _suggest(store: Store, manifest: Manifest, where: str) -> None:
+    """Names only commands that will work."""
+    from coeld.store.chat_obstacles import obstacle_of  # jinja2
+
+    name = manifest.name
+    if obstacle := obstacle_of(manifest, store):
+        print(f"{name} {obstacle}\ntry: coeld bench {name}{where}")
+    else:
+        print(f"try: coeld bench {name}{where}, or coeld run {name}{where}")
+
+
+def _options(
+    args: argparse.Namespace, damaged: bool, template: OwnTemplate | None
+) -> InstallOptions:
     return InstallOptions(
         update=args.update,
         damaged=damaged,
@@ -133,6 +151,7 @@ def _options(args: argparse.Namespace, damaged: bool) -> InstallOptions:
         slices=args.slices,
         budget_bytes=args.budget,
         calibration_text=args.calibrate,
+        chat_template=template,
     )
 
 

@@ -183,3 +183,14 @@ def test_the_catalogue_replaces_a_file_in_ollamas_own_dialect(ollama, tiny_gguf,
     assert all(value in line for value, line in zip(dialect.values(), lines, strict=True))
     with pytest.raises(UnsupportedModel, match="coeld model add gpt-oss-20b"):
         usable_source("ollama:gpt-oss:20b", lines.append)
+
+
+def test_a_model_of_ollama_takes_the_owners_template(ollama, tiny_gguf, capsys) -> None:
+    broken = tiny_gguf.read_bytes().replace(b"{% endfor %}", b"{% broken %}")
+    pull(ollama, f"{LIBRARY}/llama3.2/3b", model=broken, template=b"{{ .Prompt }}")
+    Path("mine.jinja").write_text(mine := "{{ messages[0].content }}")
+    words = ["model", "add", "ollama:llama3.2:3b", "--name", "m", "--store", "store"]
+    assert main([*words, "--chat-template", "mine.jinja"]) == 0
+    assert "your chat template is used" in capsys.readouterr().err
+    store = Store(Path("store"))
+    assert store.blob_path(store.manifest("m").chat_template).read_text() == mine
