@@ -14,7 +14,7 @@ from functools import lru_cache, partial
 from itertools import chain, product, takewhile
 from typing import Any, Final, NamedTuple
 
-from jinja2 import Template, TemplateError
+from jinja2 import Template
 from msgspec.structs import replace
 
 from coeld.engine.text import history
@@ -24,15 +24,11 @@ from coeld.engine.text.schemas import COMBINATORS, Schema, inlined, mapped
 from coeld.engine.text.tokenizer import BREAK, ModelText
 from coeld.errors import BadRequest
 from coeld.store.capabilities import THINKING
-from coeld.store.chat_template import strftime_now
+from coeld.store.chat_obstacles import NO_TEMPLATE, NO_TOKENIZER
+from coeld.store.chat_template import TEMPLATE_ERRORS, strftime_now
 from coeld.wire.images import marks_in, split
 from coeld.wire.requests import Call, GenerationRequest, Message, Tool
 
-TEMPLATE_ERRORS: Final = (
-    *(TemplateError, TypeError, ValueError, LookupError, AttributeError),
-    *(ArithmeticError, RecursionError),
-)
-"""A template's code raises these for messages that it was not written for."""
 ID: Final = re.compile(r"[a-zA-Z0-9]{9}")
 """Mistral's templates demand call ids of this form."""
 TOOLS: Final = """You can call these tools:
@@ -85,8 +81,8 @@ class Support(NamedTuple):
 def rendered(text: ModelText, ask: GenerationRequest) -> str:
     """Return the prompt. Only the template's own text becomes control tokens. Raises BadRequest."""
     if text.template is None:
-        name = text.manifest.name
-        raise BadRequest(f"{name} has no chat template: use /v1/completions.", "messages")
+        cause = NO_TEMPLATE if text.manifest.tokenizer else NO_TOKENIZER
+        raise BadRequest(f"{text.manifest.name} {cause}", "messages")
     try:
         ask = text.escaper.escaped(ask)
     except RecursionError:
