@@ -105,7 +105,7 @@ def request_for(
         endless=ask.ignore_eos or not ask.repetition_guard,
     )
     echo = PromptEcho(ask, prompt.tokens, text, sink.send) if ask.echo else None
-    output = OutputProcessor(ask, text, stream, sampler, report, echo, sink, host)
+    output = OutputProcessor(ask, text, stream, sampler, report, context, echo, sink, host)
     make: Callable[..., Request] = Request
     if echo and ask.logprobs is not None:
         make, kl_budget = partial(EchoRequest, score=echo.score), 0.0
@@ -262,6 +262,7 @@ class OutputProcessor:
         stream: Stream,
         sampler: Sampler,
         report: PromptReport,
+        context: Context,
         echo: PromptEcho | None,
         sink: OutputSink,
         host: AnswerHost,
@@ -270,6 +271,7 @@ class OutputProcessor:
         self._stream = stream
         self._sampler = sampler
         self._report = report
+        self._context = context
         self._echo = echo
         self._send = sink.send
         self._host = host
@@ -344,6 +346,7 @@ class OutputProcessor:
             ignored_fields=report.ignored_fields,
             context=(*report.context, *generated) if report.context else (),
             repeats=self._sampler.repeats,
+            context_limit=self._context.reached(len(request.prompt) + request.generated),
             prompt_tokens=len(request.prompt),
             cached_tokens=request.stats.reused or 0,
             completion_tokens=request.generated,

@@ -221,6 +221,8 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     reasoning_tokens: int = 0
     repeats: bool = False
     """It only repeated itself, and was ended for that."""
+    context_limit: str = ""
+    """If the answer filled the context, this says whose limit that is, and what helps."""
     stop_sequence: str | None = None
     """This stop string ended the answer."""
     incomplete_call: bool = False

@@ -76,6 +76,10 @@ class Context(NamedTuple):
         own = Context(tokens, why, "shorten the prompt, or leave that field out.")
         return own if 0 < tokens < self.tokens else self
 
+    def reached(self, tokens: int) -> str:
+        """Explain the limit if so many tokens fill the context, and return "" otherwise."""
+        return f"{self.tokens} tokens, {self.limit}: {self.advice}" if tokens >= self.tokens else ""
+
     def room(self, prompt: Sequence[int], tokens_max: int | None, param: str) -> int:
         """Return how many tokens may follow a prompt, at most `tokens_max`. Raises ContextTooLong,
         naming `param`, the field that the prompt came in."""

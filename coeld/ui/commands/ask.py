@@ -195,9 +195,10 @@ def show(
     if usage.get("x_coeld", {}).get("repeats"):
         print("coeld: the answer only repeats itself, and was ended.", file=sys.stderr)
     elif reason == "length" and usage.get("completion_tokens") != max_tokens:
+        limit = usage.get("x_coeld", {}).get("context_limit")
+        advice = f"It holds {limit}" if limit else "Ask for less."
         print(
-            "coeld: the context is full: the answer ends here, unfinished. Ask for less, or raise "
-            "engine.context_tokens of the daemon.",
+            f"coeld: the context is full: the answer ends here, unfinished. {advice}",
             file=sys.stderr,
         )
     if reason == "length" and thinking:

@@ -4,12 +4,17 @@ from types import SimpleNamespace
 
 import pytest
 
+from coeld.agent.api.openai.answer import usage
 from coeld.engine.memory import budget
 from coeld.engine.memory.budget import SHARED_TOKENS_MAX, context_of
+from coeld.engine.text.tokenizer import ModelText
 from coeld.errors import ContextTooLong, Overloaded
 from coeld.host.memory import MemoryReading
 from coeld.sizing.facts import LayerCache, ModelDemand
+from coeld.ui.commands.ask import show
+from coeld.wire.requests import GenerationRequest
 from lab.engines.span_devices import PROMPT, A, B, gathered
+from tests.harness.chat_models import generated
 
 
 def model(context_max: int) -> ModelDemand:
@@ -88,3 +93,18 @@ def test_it_is_loaded_before_the_weights_if_it_would_not_fit_after(monkeypatch, 
     with_memory(monkeypatch, memory_gb * 10**9)
     gemma = SimpleNamespace(weights_bytes=14 * 10**9, shape=SimpleNamespace(vocab=262_144))
     assert budget.tokenizer_can_wait(gemma, options()) == waits
+
+
+@pytest.mark.parametrize(
+    ("context_max", "setting", "is_advised"), [(64, 0, False), (64, 128, False), (128, 64, True)]
+)
+def test_coeld_ask_advises_the_setting_only_if_that_ended_the_answer(
+    tiny, tiny_store, tmp_path, capsys, context_max: int, setting: int, is_advised: bool
+) -> None:
+    context = context_of(model(context_max), options(setting), None)
+    ask = GenerationRequest(prompt=list(range(3, 63)))
+    done = generated(ModelText(tiny, tiny_store), ask, lambda _: 70, context).events[-1]
+    chunk = {"choices": [{"finish_reason": done.finish_reason}], "usage": usage([done])}
+    show(iter([chunk]), [], tmp_path, None)
+    said = capsys.readouterr().err
+    assert ("It holds 64 tokens" in said, "raise the setting" in said) == (True, is_advised)

@@ -17,6 +17,7 @@ from coeld.host.state_dir import locked
 from coeld.settings.config import load
 from coeld.ui.temporary_daemon import temporary_daemon
 from lab.daemons.hub_server import running_hub
+from lab.models.tiny_checkpoints import write_folder
 from tests.harness.terminal import Terminal
 
 SHORT = ("--max-tokens", "4", "--stats")
@@ -128,3 +129,13 @@ def test_chats_share_a_daemon_until_the_last_one_ends(tiny_gguf: Path, socket: P
     while socket.exists():
         assert time.monotonic() < deadline, "the daemon has outlived its last command"
         time.sleep(0.05)
+
+
+@pytest.mark.slow
+def test_rope_scaling_lets_an_answer_run_to_the_extended_limit(monkeypatch) -> None:
+    yarn = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 256}
+    folder = write_folder(Path("scaled"), "qwen3", max_position_embeddings=256, rope_scaling=yarn)
+    monkeypatch.setenv("COELD_ENGINE_CONTEXT_TOKENS", "2048")
+    done = coeld("run", folder, "--temperature", "0", "x" * 1003)
+    limit = "1024 tokens, the model's own limit, which engine.context_tokens = 2048 cannot raise"
+    assert (done.returncode, f"It holds {limit}" in done.stderr) == (0, True), done.stderr

@@ -211,6 +211,7 @@ def usage(answers: list[Done], prompts: int = 1) -> dict[str, Any]:
             "wire": last.wire,
             "narrow": last.requantized,
             "repeats": any(done.repeats for done in answers),
+            "context_limit": max(done.context_limit for done in answers),
             "gpu": any(done.gpu for done in answers),
             "onnxruntime_rows": sum(done.onnxruntime_rows for done in answers),
             **omissions(*answers),
