@@ -3,10 +3,13 @@
 import json
 import re
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from coeld.errors import BadRequest, ConfigError
 from coeld.settings.text_files import read_text
+
+FILE_BYTES_MAX: Final = 16 << 20
+"""A tokenizer_config.json, which may hold the template, has up to a few megabytes."""
 
 
 class OwnTemplate(NamedTuple):
@@ -22,9 +25,11 @@ def read_own_template(path: Path) -> OwnTemplate:
     from coeld.store.chat_template import compile_template  # jinja2
 
     try:
-        text = read_text(path)
+        text = read_text(path, FILE_BYTES_MAX)
     except ConfigError as exc:
         raise BadRequest(f"--chat-template: {exc}") from exc
+    if path.stat().st_size > FILE_BYTES_MAX:
+        raise BadRequest(f"--chat-template: {path} is too large for a template. Check the path.")
     if path.suffix.lower() == ".json":
         text = _from_json(path, text)
     if not text.strip():
@@ -33,8 +38,8 @@ def read_own_template(path: Path) -> OwnTemplate:
         compile_template(text)
     except ValueError as exc:
         raise BadRequest(
-            f"--chat-template: {path} is not a valid Jinja template ({str(exc)[:200]}). Correct it; "
-            "Ollama's Go templates cannot be used."
+            f"--chat-template: {path} is not a valid Jinja template ({str(exc)[:200]}). Correct "
+            "it; Ollama's Go templates cannot be used."
         ) from exc
     return OwnTemplate(re.sub(r"\r\n?", "\n", text), path.name)
 

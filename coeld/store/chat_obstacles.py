@@ -40,11 +40,10 @@ def template_obstacle(written: str) -> str:
     """Returns why a template cannot put a question to a model, or "". Raises ValueError if it does
     not compile."""
     prompt, error = _rendered(written, [QUESTION])
-    if error:
-        return f"has a chat template that fails on a plain question ({error}). To chat, {SUPPLY_TEMPLATE}"
-    if QUESTION["content"] not in prompt:
-        return f"has a chat template that leaves out the question. To chat, {SUPPLY_TEMPLATE}"
-    return ""
+    if QUESTION["content"] in prompt:
+        return ""
+    fault = f"fails on a plain question ({error})" if error else "leaves out the question"
+    return f"has a chat template that {fault}. To chat, {SUPPLY_TEMPLATE}"
 
 
 def ends_answers(written: str, ends: Collection[str]) -> bool:

@@ -57,7 +57,7 @@ def checked(written: str, tokens: Mapping[str, str], source: str) -> str:
     except ValueError as exc:
         raise UnsupportedModel(
             f"the chat template of {source} cannot be read ({str(exc)[:200]}), so the model "
-            "cannot chat. Give a correct Jinja template with `coeld model add --chat-template FILE`."
+            "cannot chat. Give a correct one with `coeld model add --chat-template FILE`."
         ) from exc
     return template
 

@@ -1,4 +1,4 @@
-"""Checks, for `coeld doctor`, that installed models can chat and that the settings apply to them."""
+"""Checks, for `coeld doctor`, that models can chat and that the settings apply to them."""
 
 from collections.abc import Iterator
 from contextlib import suppress

@@ -23,7 +23,7 @@ TRUNK, ENDS = "attention and shared experts", "the embedding and LM head"
 
 @pytest.fixture
 def add(tmp_path: Path, capsys, monkeypatch):
-    """Returns what the command says until it reserves room for the weights, where Ctrl-C ends it."""
+    """Returns what the command says before it reserves room for weights. Ctrl-C ends it there."""
 
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
