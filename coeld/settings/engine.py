@@ -20,8 +20,8 @@ class EngineSettings(Struct, frozen=True):
     efficiency cores only where they measure faster. Fewer keeps the device cool and responsive."""
     context_tokens: Annotated[int, Meta(ge=0, le=CONTEXT_TOKENS_MAX)] = 0
     """Maximum tokens of prompt and answer together. 0 = the model's own limit, or as many as the
-    devices together have memory for. The key-value cache of a request grows with its tokens; a
-    lower limit keeps memory free."""
+    devices together have memory for, up to 131072. No value raises the model's own limit. The
+    key-value cache of a request grows with its tokens; a lower limit keeps memory free."""
     requests_max: Annotated[int, Meta(ge=1, le=64)] = 4
     """Requests in one batch; up to 64 more wait, in order. Raise it for many users: a batch is
     faster than its requests one by one. Fewer run while memory is short."""
