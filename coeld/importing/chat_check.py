@@ -8,9 +8,9 @@ from coeld.engine.text.tokenizer import GEMMA_ENDS
 from coeld.importing.formats.checkpoint import Checkpoint
 from coeld.importing.formats.gguf import ROTATED
 from coeld.importing.formats.vocabulary import Vocabulary
-from coeld.store.chat_obstacles import (
-    NO_TEMPLATE,
-    NO_TOKENIZER,
+from coeld.store.chat_template import (
+    LACKS_TEMPLATE,
+    LACKS_TOKENIZER,
     SUPPLY_TEMPLATE,
     ends_answers,
     template_obstacle,
@@ -33,10 +33,10 @@ def chat_warnings(
     if words is None:
         unread = f" Its {TEKKEN} is not supported." if TEKKEN in checkpoint.neighbours else ""
         useless = " Until then, --chat-template has no effect." if checkpoint.own_template else ""
-        yield f"warning: {name} {NO_TOKENIZER}{unread}{useless}"
+        yield f"warning: {name} {LACKS_TOKENIZER}{unread}{useless}"
         return
     template = words.chat_template
-    if obstacle := (template_obstacle(template) if template else NO_TEMPLATE) or _endless(words):
+    if obstacle := (template_obstacle(template) if template else LACKS_TEMPLATE) or _endless(words):
         yield f"warning: {name} {obstacle}"
     if checkpoint.own_template:
         return

@@ -24,8 +24,7 @@ from coeld.engine.text.schemas import COMBINATORS, Schema, inlined, mapped
 from coeld.engine.text.tokenizer import BREAK, ModelText
 from coeld.errors import BadRequest
 from coeld.store.capabilities import THINKING
-from coeld.store.chat_obstacles import NO_TEMPLATE, NO_TOKENIZER
-from coeld.store.chat_template import TEMPLATE_ERRORS, strftime_now
+from coeld.store.chat_template import LACKS_TEMPLATE, LACKS_TOKENIZER, TEMPLATE_ERRORS, strftime_now
 from coeld.wire.images import marks_in, split
 from coeld.wire.requests import Call, GenerationRequest, Message, Tool
 
@@ -81,7 +80,7 @@ class Support(NamedTuple):
 def rendered(text: ModelText, ask: GenerationRequest) -> str:
     """Return the prompt. Only the template's own text becomes control tokens. Raises BadRequest."""
     if text.template is None:
-        cause = NO_TEMPLATE if text.manifest.tokenizer else NO_TOKENIZER
+        cause = LACKS_TEMPLATE if text.manifest.tokenizer else LACKS_TOKENIZER
         raise BadRequest(f"{text.manifest.name} {cause}", "messages")
     try:
         ask = text.escaper.escaped(ask)

@@ -20,9 +20,8 @@ from coeld.engine.text.dialects import ASSISTANT_MARKS, HARMONY, MARKS, MESSAGE,
 from coeld.engine.text.output_parser import Ending, OutputParser, OutputPiece, overlap
 from coeld.engine.vision.images import Images
 from coeld.errors import BadModelFile, BadRequest, ContextTooLong
-from coeld.store import chat_obstacles
 from coeld.store.capabilities import CHANNEL
-from coeld.store.chat_template import compile_template
+from coeld.store.chat_template import LACKS_TOKENIZER, compile_template
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from coeld.wire.requests import Message
@@ -151,7 +150,7 @@ class ModelText:
         Raises BadRequest when the model has no tokenizer.
         """
         if self.manifest.tokenizer is None:
-            raise BadRequest(f"{self.manifest.name} {chat_obstacles.NO_TOKENIZER}", "prompt")
+            raise BadRequest(f"{self.manifest.name} {LACKS_TOKENIZER}", "prompt")
         ids = self.tokens(text, limit)
         bos = self.manifest.bos_token
         return [bos, *ids] if self.manifest.add_bos and bos is not None else ids

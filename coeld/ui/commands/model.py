@@ -130,7 +130,7 @@ def _add(args: argparse.Namespace) -> int:
 
 def _suggest(store: Store, manifest: Manifest, where: str) -> None:
     """Names only commands that will work."""
-    from coeld.store.chat_obstacles import obstacle_of  # jinja2
+    from coeld.store.chat_template import obstacle_of  # jinja2
 
     name = manifest.name
     if obstacle := obstacle_of(manifest, store):

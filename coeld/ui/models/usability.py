@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from coeld.errors import CoeldError
-from coeld.store.chat_obstacles import NO_TEMPLATE, obstacle_of
+from coeld.store.chat_template import LACKS_TEMPLATE, obstacle_of
 from coeld.store.store import Store
 from coeld.wire.status import Check
 
@@ -21,7 +21,7 @@ def usability_checks(store: Store, context_setting: int) -> Iterator[Check]:
         except (CoeldError, OSError):
             continue
         obstacle, limit = obstacle_of(manifest, store), manifest.shape.context_max
-        if obstacle == NO_TEMPLATE:
+        if obstacle == LACKS_TEMPLATE:
             yield Check("suggestion", f"{name} {obstacle}")
         elif obstacle:
             yield Check("model", f"{name} cannot chat", f"It {obstacle}")

@@ -11,7 +11,7 @@ from coeld.engine.text.tokenizer import ModelText
 from coeld.errors import BadRequest
 from coeld.importing.encoders.encoder_import import open_local
 from coeld.importing.own_template import read_own_template
-from coeld.store.chat_obstacles import obstacle_of
+from coeld.store.chat_template import obstacle_of
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.wire.requests import GenerationRequest, Message

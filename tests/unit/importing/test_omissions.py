@@ -125,7 +125,6 @@ def test_exactly_the_files_that_would_change_the_behaviour_are_named(tmp_path, s
         write_folder(tmp_path / "source", "llama"),
         Random(seed).sample(FILES, 3 * seed),
     )
-    (folder / "chat_template.jinja").write_text("{{ messages }}")
     irrelevant = ["training_args.bin", "LICENSE", "checkpoint-5/adapter_config.json", "merges.txt"]
     for name, value, _ in [*chosen, *((name, {}, "") for name in irrelevant)]:
         path = folder / name
