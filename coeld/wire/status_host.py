@@ -10,8 +10,8 @@ from msgspec import Struct
 UNDER_VOLTAGE: Final = "under-voltage"
 TOO_HOT: Final = "too hot"
 REMEDIES: Final = {
-    UNDER_VOLTAGE: "The power supply or its cable is too weak, which slows the device down and can "
-    "damage files: use the supply made for this device.",
+    UNDER_VOLTAGE: "The power supply is too weak, which slows the device down and can damage "
+    "files: use the supply and the cable made for this device.",
     TOO_HOT: "Heat throttles the CPU: add a fan, or let more air into the case.",
 }
 

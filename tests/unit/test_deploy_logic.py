@@ -20,6 +20,12 @@ from tests.harness.deploy_hosts import BROKEN, FolderHost, deploy, power_off, wh
 NO_WAIT = "--timeout=0"
 
 
+@pytest.fixture(autouse=True)
+def own_python_first(monkeypatch) -> None:
+    """Every host starts `python3`, which may be a slow shim of a version manager."""
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+
+
 class Board(FolderHost):
     def __init__(self, root: Path, tokens: dict[str, "Board"]) -> None:
         super().__init__(root)
