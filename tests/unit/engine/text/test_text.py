@@ -1,5 +1,6 @@
 """Streaming text: what the user sees is what the tokens say, minus the stop string."""
 
+import sys
 import threading
 from pathlib import Path
 from random import Random
@@ -172,13 +173,24 @@ def test_chunks_give_the_same_tokens_and_text(family, sentences, monkeypatch, na
 
 
 def test_other_threads_run_while_a_text_becomes_tokens(text) -> None:
-    encoding = threading.Thread(target=text.encode, args=("the other " * 20_000,))
-    encoding.start()
-    turns = 0
-    while encoding.is_alive():
-        encoding.join(0.001)
-        turns += 1
-    assert turns > 20
+    """Without forced switches, this thread runs only when the tokenizer releases the GIL."""
+    has_run, seen = threading.Event(), []
+
+    def encode() -> None:
+        for _ in range(200):
+            if not has_run.is_set():
+                text.encode("the other " * 2000)
+        seen.append(has_run.is_set())
+
+    interval_s, encoding = sys.getswitchinterval(), threading.Thread(target=encode)
+    sys.setswitchinterval(600)
+    try:
+        encoding.start()
+        has_run.set()
+        encoding.join()
+    finally:
+        sys.setswitchinterval(interval_s)
+    assert seen == [True]
 
 
 def test_a_conversation_is_rendered_by_the_models_template(text) -> None:
