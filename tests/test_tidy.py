@@ -52,6 +52,7 @@ VOCABULARY = (
     "defaults",
     "pruning",
     "context",
+    "workload",
 )
 CORE = (*VOCABULARY, "node", "node_status", "slot", "snapshot", "summary")
 PURE = (*CORE, *STAGES, "sim")

@@ -20,10 +20,12 @@ from coeld.sizing.lot_sets import LotSet
 from coeld.swarm.deployment.cost import MISS_EXPONENTS, CostModel
 from coeld.swarm.deployment.fleet import Fleet, FleetDevice, crowds_percent, leveled
 from coeld.swarm.deployment.planner import predicted_winner
+from coeld.swarm.deployment.price import Pricing, times
 from coeld.swarm.deployment.standby import takeover_s
 from coeld.swarm.update.holdings import Holdings, Wish
 from coeld.swarm.update.table_parts import COPIES
 from coeld.wire.layout import Layout, StageBlocks, Standing, alone, ranks, shares, stages
+from coeld.wire.workload import DEFAULT_WORKLOAD, WorkloadSummary
 
 SSD_MB_PER_S: Final = 800
 """An NVMe SSD reads this fast on one lane of PCIe 3, as on a Raspberry Pi 5."""
@@ -45,6 +47,8 @@ class Workload:
     """Layouts may have several pipeline stages."""
     miss_exponent: float = 0
     """A running swarm may have measured this; see `Fleet`."""
+    summary: WorkloadSummary = DEFAULT_WORKLOAD
+    """The layout is chosen for this."""
 
 
 class LossCost(NamedTuple):
@@ -78,6 +82,8 @@ class Forecast:
     token_us: int = 0
     best_tokens_per_s: float = 0.0
     """This assumes the lowest miss rate reported of any model, unless this one's was measured."""
+    user_tokens_per_s: float = 0.0
+    """While all the workload's users decode at once, the slowest gets this speed."""
     prefill_us: int = 0
     long_prompt_us: int | None = None
     """The first token takes this long after LONG_PROMPT_TOKENS, unless the context is shorter."""
@@ -120,6 +126,11 @@ class Forecast:
         """Return the names of a stage's ranks, the asker first."""
         indices = sorted((int(node, 16) for node in ranks(stage)), key=lambda i: i != self.asker)
         return [self.machines[index].name for index in indices]
+
+    @property
+    def replica_names(self) -> list[str]:
+        replicas = self.layout.replicas if self.layout else ()
+        return [self.machines[int(node, 16)].name for node in replicas]
 
     @property
     def tokens_per_s(self) -> float:
@@ -233,7 +244,8 @@ def _fleet(demand: ModelDemand, machines: Sequence[Machine], usage: Workload) ->
         for (node, machine), room, crowd in zip(named.items(), rooms, crowds, strict=True)
     }
     links = {(a, b): link_between(named[a], named[b]) for a, b in permutations(named, 2)}
-    return Fleet(demand, leveled(devices), links, usage.spans, miss_exponent=usage.miss_exponent)
+    fleet = Fleet(demand, leveled(devices), links, usage.spans)
+    return replace(fleet, miss_exponent=usage.miss_exponent, workload=usage.summary)
 
 
 def _device(machine: Machine, room_bytes: int, crowd_percent: int) -> FleetDevice:
@@ -271,11 +283,11 @@ def _placed(plan: Forecast, fleet: Fleet, layout: Layout) -> Forecast:
         for node, device in fleet.devices.items()
         if device.asks
     }
-    asker = min(routes, key=lambda node: sum(model.token(routes[node], node)))
+    asker = min(routes, key=lambda node: times(model, routes[node], node))
     plan = replace(plan, layout=layout, owned=tuple(owned.values()), held=held)
     plan = replace(plan, asker=int(asker, 16), route=routes[asker])
     plan = _with_memories(replace(plan, resident=resident if layout.offloading else ()), layout)
-    return _timed(plan, model) if plan.fits or plan.resident else plan
+    return _timed(plan, layout, model) if plan.fits or plan.resident else plan
 
 
 def _standby(demand: ModelDemand, layout: Layout, node: NodeId) -> LotSet:
@@ -313,7 +325,7 @@ def _with_memories(plan: Forecast, layout: Layout) -> Forecast:
     return replace(plan, memories=tuple(memories), missing_bytes=missing)
 
 
-def _timed(plan: Forecast, model: CostModel) -> Forecast:
+def _timed(plan: Forecast, layout: Layout, model: CostModel) -> Forecast:
     asker = node_of(plan.asker)
     tokens = plan.usage.prompt_tokens
     machines = {node_of(index): machine for index, machine in enumerate(plan.machines)}
@@ -322,8 +334,10 @@ def _timed(plan: Forecast, model: CostModel) -> Forecast:
     best_cost = CostModel(best, bool(plan.resident), tokens).token(plan.route, asker)
     long_ns = model.prompt_ns(plan.route, asker, LONG_PROMPT_TOKENS) + sum(account.cost)
     context_tokens = plan.request_tokens or plan.demand.context_max
+    slowest = Pricing(model).slowest(layout.primary, layout.replicas)
     return replace(
         plan,
+        user_tokens_per_s=1e6 / max(1, slowest.decode_ns // 1000),
         long_prompt_us=long_ns // 1000 if context_tokens > LONG_PROMPT_TOKENS else None,
         token_us=sum(account.cost) // 1000,
         best_tokens_per_s=1e6 / max(1, sum(best_cost) // 1000),

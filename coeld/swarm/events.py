@@ -128,6 +128,15 @@ class Used(SlotEvent, frozen=True):
     """This counts generated tokens."""
 
 
+class Answered(SlotEvent, frozen=True):
+    """This device has coordinated an answer, which has just ended."""
+
+    prompt_tokens: int
+    """This counts only the tokens that were not cached."""
+    answer_tokens: int
+    took_s: float
+
+
 class BackendChosen(SlotEvent, frozen=True):
     memory_factor: float
     """The model's experts take this many times their stored size on this device."""

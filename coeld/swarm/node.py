@@ -37,6 +37,7 @@ from coeld.swarm.node_status import describe
 from coeld.swarm.perception.gossip import releases
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.thresholds import Squeeze, with_links, with_resources
+from coeld.swarm.perception.workload import WorkloadMeter
 from coeld.swarm.slot import Slot
 from coeld.swarm.update.residency import Residency
 from coeld.wire.copying import updated
@@ -59,6 +60,8 @@ class Node:
         self.squeeze = Squeeze()
         self.residency = Residency()
         self.slots = [Slot(self.perception, 0, config)]
+        self._workload_meters: dict[str, WorkloadMeter] = {}
+        """An installed model's workload is remembered while it is closed."""
         self._resided_for: object = None
         """Residency last ran for these inputs; None makes it run again."""
         self._decided: object = None
@@ -206,6 +209,10 @@ class Node:
         if index < len(self.slots):
             self._out += self.slots[index].effects()
         slot = Slot(self.perception, index, self.config, name)
+        meters = self._workload_meters
+        self._workload_meters = {n: meters[n] for n in meters if n in self.residency.models}
+        if name:
+            slot.workload_meter = self._workload_meters.setdefault(name, slot.workload_meter)
         if name in self.residency.uses and len(self.perception.present()) == 1:
             slot.join_s = 0.0  # a request waits, and there is nobody to share the work with
         self.slots[index : index + 1] = [slot]

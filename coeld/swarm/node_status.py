@@ -13,7 +13,7 @@ from coeld.swarm.slot import Placement, Slot
 from coeld.swarm.snapshot import Offer, Swarm
 from coeld.swarm.summary import predict, route_of, summary
 from coeld.wire.layout import ranks, shares
-from coeld.wire.records import DeviceRecord, Rates, Status, Versions
+from coeld.wire.records import DeviceRecord, Status, Versions
 from coeld.wire.status_node import (
     GpuOfferStatus,
     MemberState,
@@ -27,7 +27,9 @@ from coeld.wire.status_node import (
     ScheduleStatus,
     StageStatus,
     TokenTimeStatus,
+    WorkloadStatus,
 )
+from coeld.wire.workload import Rates
 
 STATES: Final[dict[Status, MemberState]] = {
     Status.ALIVE: "alive",
@@ -217,6 +219,7 @@ def _placed(state: Placement, swarm: Swarm) -> RoutesStatus:
     route, content = route_of(swarm, layout, absent), f"{layout.fingerprint} {sorted(absent)}"
     own = next((nodes for nodes in map(ranks, route) if me in nodes and nodes[1:]), [])
     primary = shares((block for stage in route for block in stage), layout.experts)
+    is_measured = any(offer.model.workload for offer in swarm.records.values())
     return RoutesStatus(
         total=total,
         missing_bytes=missing_bytes,
@@ -230,4 +233,6 @@ def _placed(state: Placement, swarm: Swarm) -> RoutesStatus:
         primary={node: lot_runs(lots, demand.experts) for node, lots in primary.items()},
         summary=summary(swarm, layout, absent),
         next=summary(swarm, following, ()) if following else "",
+        tuned_for=WorkloadStatus(*layout.workload),
+        workload=WorkloadStatus(*swarm.workload) if is_measured else None,
     )

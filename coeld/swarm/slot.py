@@ -11,6 +11,7 @@ from coeld.sizing.facts import ModelDemand, NodeConfig
 from coeld.sizing.lot_sets import from_bytes, to_bytes
 from coeld.swarm.deployment.auction import Auction
 from coeld.swarm.events import (
+    Answered,
     Drained,
     Effect,
     EndRequests,
@@ -35,6 +36,7 @@ from coeld.swarm.events import (
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.problems import lost_table, lost_weights, problems
 from coeld.swarm.perception.thresholds import RateMeter, moved
+from coeld.swarm.perception.workload import WorkloadMeter
 from coeld.swarm.snapshot import Offer, Swarm, offer_for
 from coeld.swarm.summary import summary
 from coeld.swarm.update.disk import Wanted, wanted
@@ -91,6 +93,7 @@ class Slot:
         self.join_s = JOIN_S
         self.due = NEVER
         self.rate_meter = RateMeter()
+        self.workload_meter = WorkloadMeter()
         self.rollout = Rollout(config.drain_ms / 1000)
         self.placement: Placement | None = None
         self._decided_for: object = None
@@ -197,6 +200,8 @@ class Slot:
     def decide(self, now: float) -> None:
         if now >= self.rate_meter.due:
             self._advertise_rates(now)
+        if now >= self.workload_meter.due and (swarm := self.swarm):
+            self._end_period(swarm, now)
         device = self.perception
         for _ in range(PASSES_MAX):
             current = (
@@ -207,8 +212,8 @@ class Slot:
             self._decided_for = device.market, device.supply
             self._place(self.placement, swarm, now)
         self._release(now)
-        placement_due = self._placement_due if self.placement else NEVER
-        self.due = min(self.rate_meter.due, self.rollout.due, placement_due)
+        open_due = min(self._placement_due, self.workload_meter.due) if self.placement else NEVER
+        self.due = min(self.rate_meter.due, self.rollout.due, open_due)
 
     def _place(self, state: Placement, swarm: Swarm, now: float) -> None:
         """Take one step of placement: bid, choose the layout, load and route, then advertise."""
@@ -216,6 +221,7 @@ class Slot:
         served_before = switchover.served
         serving = self.rollout.serving  # False while the model switches to another version
 
+        self.workload_meter.watch(swarm, now)
         if serving:
             auction.step(swarm, now)
         round_is_over = auction.winner is auction.best and not auction.pending
@@ -342,6 +348,8 @@ class Slot:
             case Used():
                 self.rate_meter.count(event, now)
                 self._advertise_rates(now)
+            case Answered():
+                self.workload_meter.count(event, now)
 
     def close(self) -> None:
         """Note that nothing of the model is in memory any more, and withdraw its lots and bids."""
@@ -353,6 +361,8 @@ class Slot:
             reserved_bytes=record.reserved_bytes,
             generation=record.generation,
             request_rates=record.request_rates,
+            period=self.workload_meter.period,
+            workload=self.workload_meter.summary,
         )
         self.advertise(kept)
 
@@ -381,6 +391,12 @@ class Slot:
     def _advertise_rates(self, now: float) -> None:
         rates = self.rate_meter.rates(self.record.request_rates, now)
         self.advertise(updated(self.record, request_rates=rates), urgent=False)
+
+    def _end_period(self, swarm: Swarm, now: float) -> None:
+        meter = self.workload_meter
+        meter.end_period(swarm, now)
+        record = updated(self.record, period=meter.period, workload=meter.summary)
+        self.advertise(record, urgent=False)
 
 
 def _route_table(state: Placement, swarm: Swarm) -> RouteTable:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from statistics import median_low
 
 from msgspec import Struct
 
@@ -12,6 +13,7 @@ from coeld.sizing.lot_sets import LotSet, from_bytes
 from coeld.wire.layout import Layout, shares
 from coeld.wire.pruning import Schedules, preferred
 from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord, Release, RolloutProgress
+from coeld.wire.workload import DEFAULT_WORKLOAD, WorkloadSummary
 
 
 class Offer(Struct, frozen=True):
@@ -68,6 +70,14 @@ class Swarm:
     def schedules(self) -> Schedules:
         """Return the pruning schedules that all devices are to use."""
         return preferred(offer.model.pruning.schedules for offer in self.records.values())
+
+    @cached_property
+    def workload(self) -> WorkloadSummary:
+        """Return the median of the devices' summaries, so that all price their bids alike."""
+        known = [offer.model.workload for offer in self.records.values() if offer.model.workload]
+        if not known:
+            return DEFAULT_WORKLOAD
+        return WorkloadSummary(*map(median_low, zip(*known, strict=True)))
 
     @cached_property
     def late(self) -> frozenset[NodeId]:

@@ -7,12 +7,13 @@ from typing import Final, NamedTuple
 from coeld.ids import NodeId
 from coeld.swarm.deployment.cost import CostModel
 from coeld.swarm.deployment.fleet import fleet_of
-from coeld.swarm.deployment.price import PROMPT_TOKENS
 from coeld.swarm.snapshot import Swarm
 from coeld.wire.layout import Layout, StageBlocks, alone, ranks, stages
 
 NAMED_MAX: Final = 8
 """One line names at most so many devices that are left out."""
+PROMPT_TOKENS: Final = 2048
+"""The speed of prefill is predicted for a prompt of this length."""
 
 
 class Prediction(NamedTuple):

@@ -5,8 +5,8 @@ and every agent and engine derives its work from it. Blocks with the same layers
 block is a pipeline stage, several are a tensor-parallel group. That covers pipelines, one
 group, and pipelines of groups.
 
-A layout may also name *replicas*: devices that have room for the whole model and answer their own
-requests alone, because the swarm would cost them more in decode than it gains on a long prompt.
+A layout may also name *replicas*: devices without a block that have room for the whole model, and
+answer the requests that they coordinate alone.
 """
 
 import hashlib
@@ -25,6 +25,7 @@ from coeld.sizing.lot_sets import LAYERS_MAX, MODEL_LOTS_MAX, LotSet, layer_set
 from coeld.sizing.shares import GROUP_MAX, WORK_MAX
 from coeld.wire.demand import Counter
 from coeld.wire.records import Node
+from coeld.wire.workload import DEFAULT_WORKLOAD, WorkloadSummary
 
 PARTICIPANTS_MAX: Final = 64
 BLOCKS_MAX: Final = 2 * PARTICIPANTS_MAX
@@ -104,6 +105,8 @@ class Layout(Struct, frozen=True, array_like=True, dict=True):
     unknown."""
     cache_bytes: Annotated[tuple[tuple[Node, Counter], ...], Meta(max_length=PARTICIPANTS_MAX)] = ()
     """Each holder's standby lots leave this much of its budget to that request."""
+    workload: WorkloadSummary = DEFAULT_WORKLOAD
+    """The layout was priced for this."""
 
     def blocks(self, without: Collection[NodeId] = ()) -> tuple[Block, ...] | None:
         """Return the primary blocks, with those of some devices replaced by their standby blocks,

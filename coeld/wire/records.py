@@ -46,6 +46,7 @@ from coeld.wire.demand import (
 from coeld.wire.demand import VERSION_MAX as VERSION_MAX
 from coeld.wire.demand import Release as Release
 from coeld.wire.pruning import NOT_MEASURED, PruningState
+from coeld.wire.workload import NO_REQUESTS, PeriodTotals, Rates, WorkloadSummary
 
 VERSION: Final = 11
 """It also rises with the engines' protocol: a device that cannot compute must not win experts."""
@@ -138,23 +139,6 @@ class Versions(NamedTuple):
 NO_VERSIONS: Final = Versions()
 
 
-RATE_MAX: Final = 2**40
-"""No device reaches this rate per hour."""
-Rate = Annotated[int, Meta(ge=0, le=RATE_MAX)]
-
-
-class Rates(NamedTuple):
-    """Measures, per hour, the requests for one model that arrive at this device's own API."""
-
-    requests: Rate = 0
-    prompt_tokens: Rate = 0
-    tokens: Rate = 0
-    """This counts generated tokens."""
-
-
-NO_REQUESTS: Final = Rates()
-
-
 class MeasuredLink(NamedTuple):
     """Describes the link to another device, as this end measured it."""
 
@@ -222,6 +206,10 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     """It is the standby of these holders, and has their experts on a slow disk."""
     late: Annotated[tuple[Node, ...], Meta(max_length=LINKS_MAX)] = ()
     """Its engine is waiting for these holders, and they answer no pings."""
+    period: PeriodTotals | None = None
+    """It coordinated these answers in its last period, if any."""
+    workload: WorkloadSummary | None = None
+    """This is its summary of the whole swarm's periods; it is None until there was one."""
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""
@@ -232,6 +220,8 @@ class ModelRecord(Struct, frozen=True, array_like=True):
             self.bids,
             self.failing,
             self.miss_exponent,
+            self.period is None,
+            self.workload,
         )
 
     def supply(self) -> tuple[object, ...]:

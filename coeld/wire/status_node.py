@@ -114,6 +114,14 @@ class StageStatus(Struct):
     devices: list[NodeId]
 
 
+class WorkloadStatus(Struct, frozen=True):
+    """Names the fields of a `WorkloadSummary`, which gossip sends as an array."""
+
+    prompt_tokens: int
+    answer_tokens: int
+    users: int
+
+
 class RoutesStatus(Struct, kw_only=True):
     """Describes the layout in use. The defaults stand for a device without one."""
 
@@ -133,6 +141,10 @@ class RoutesStatus(Struct, kw_only=True):
     stages: list[StageStatus] = []
     primary: dict[NodeId, LotRuns] = {}
     """This device's requests use these lots. The rest of `owners` are standby copies."""
+    tuned_for: WorkloadStatus | None = None
+    """The layout was chosen for this workload."""
+    workload: WorkloadStatus | None = None
+    """This is the swarm's present workload; None means that none has been measured."""
 
 
 class ScheduleStatus(Struct):

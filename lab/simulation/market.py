@@ -1,10 +1,11 @@
 """The price of the auction's outcome against the exact optimum, on small random fleets.
 
 A fleet has 2 to 4 devices of unlike speed and memory on wired and wireless links, and a dense or
-routed model for which it has from just enough memory to three times as much. The optimum is found
-by trying every arrangement of some devices in stages, every division of the layers among the
-stages, and every division of a stage's experts among its ranks. A bid can be cheaper still, since
-it divides lots more finely; that counts as 100 %.
+routed model for which it has from just enough memory to three times as much. Its workload ranges
+from short chats to long prompts, with one to four users. The optimum is found by trying every
+arrangement of some devices in stages, every division of the layers among the stages, and every
+division of a stage's experts among its ranks. A bid can be cheaper still, since it divides lots
+more finely; that counts as 100 %.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,8 +18,9 @@ from coeld.sizing.facts import ModelDemand
 from coeld.swarm.deployment.cost import CostModel
 from coeld.swarm.deployment.fleet import Fleet, FleetDevice, FleetLink
 from coeld.swarm.deployment.planner import plan
-from coeld.swarm.deployment.price import quote
+from coeld.swarm.deployment.price import Pricing
 from coeld.wire.layout import Block
+from coeld.wire.workload import WorkloadSummary
 
 
 def instance(seed: int) -> Fleet:
@@ -50,7 +52,8 @@ def instance(seed: int) -> Fleet:
         FleetLink(rng.choice([2000, 4000, 8000]), 30),
     )
     links = {pair: air if wireless & {*pair} else wire for pair in permutations(devices, 2)}
-    return Fleet(demand, devices, links)
+    workload = WorkloadSummary(*map(rng.choice, ([50, 1000, 8000], [50, 500], [1, 1, 2, 4])))
+    return Fleet(demand, devices, links, workload=workload)
 
 
 def arrangements(nodes: Sequence[NodeId]) -> Iterator[list[list[NodeId]]]:
@@ -94,8 +97,9 @@ def measure(seed: int) -> dict[str, Any]:
     """One fleet: the optimum's price as a share of the auction's, and of one bidder's."""
     fleet = instance(seed)
     bids = [plan(fleet, node).price_ns for node in fleet.devices]
-    model = CostModel(fleet)
-    least = min(*bids, *(quote(model, blocks).price_ns for blocks in layouts(fleet)))
+    pricing = Pricing(CostModel(fleet))
+    every = (pricing.slowest(blocks, pricing.replicas(blocks)) for blocks in layouts(fleet))
+    least = min(*bids, *map(pricing.price_ns, every))
     return {
         "seed": seed,
         "devices": len(fleet.devices),

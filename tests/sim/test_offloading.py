@@ -19,7 +19,7 @@ DEMAND = replace(
     MODEL, layers=12, top_k=2, requantized_lot_bytes=200_000, attention_bytes=200_000, hidden=256
 ).carrying()
 LAYER = DEMAND.experts * DEMAND.lot_bytes
-SSD, DISK, SD_CARD = 2000, 17, 8
+SSD, DISK, SD_CARD = 2000, 26, 8
 
 
 def spec(layers: float, disk: int = SSD, disk_bytes: int = 10**9) -> Spec:
@@ -52,7 +52,7 @@ def test_one_device_serves_a_model_of_four_times_its_memory() -> None:
 
 def test_equal_devices_offload_equally_and_a_fast_disk_takes_the_excess() -> None:
     assert layers(settled(0, [spec(2)] * 3)) == [4, 4, 4]
-    assert layers(settled(0, [spec(2.1, SD_CARD), spec(2.1), spec(2.1, SSD, 0)])) == [2, 8, 2]
+    assert layers(settled(0, [spec(2.1, SD_CARD), spec(2.1, 400), spec(2.1, SSD, 0)])) == [2, 8, 2]
 
 
 def test_a_small_disk_bounds_the_share() -> None:

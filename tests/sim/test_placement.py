@@ -65,7 +65,7 @@ def groups(world) -> list[int]:
 @both_links
 @pytest.mark.parametrize("seed", seeds(range(9)))
 def test_a_cold_start_ends_in_one_even_layout_within_a_second(seed: int, link: FleetLink) -> None:
-    world = world_of(seed, qwen(), [spec(qwen(), 0.38)] * 4, link)
+    world = world_of(seed, qwen(), [spec(qwen(), 0.38 if link is LAN else 0.3)] * 4, link)
     world.start_all()
     world.run(0.3 + ENGINE_S + PROBE_S)
     assert world.run_until(lambda: decided(world), 5) <= 1, f"{seed=}"
@@ -80,6 +80,7 @@ def test_a_cold_start_ends_in_one_even_layout_within_a_second(seed: int, link: F
 @pytest.mark.parametrize("count", [3, 4])
 @pytest.mark.parametrize("seed", seeds(range(6), quick=1))
 def test_devices_that_join_one_by_one_end_even_and_answer_meanwhile(seed, count, link) -> None:
+    """Over Wi-Fi, a third stage would only slow Granite down."""
     world = world_of(seed, granite(), [spec(granite(), 0.6)] * count, link)
     first, *others = Random(seed).sample([*world.devices.values()], count)
     world.start(first)
@@ -93,7 +94,8 @@ def test_devices_that_join_one_by_one_end_even_and_answer_meanwhile(seed, count,
         settle(world)
         assert most_tables_since(world, before) <= 4, f"{seed=}"  # one announces the layout
         assert len(world.placements(first)) == lines + 1, f"{seed=}"
-    assert max(world.owned()) - min(world.owned()) <= 1, f"{seed=}: {world.owned()}"
+    holders = count if link is LAN else 2
+    assert [*filter(None, world.owned())] == [1536 // holders] * holders, f"{seed=}"
 
 
 @both_links
@@ -135,15 +137,15 @@ def test_without_memory_for_cold_lots_the_first_suspicion_loads_them() -> None:
 
 @both_links
 def test_a_device_that_stays_away_is_planned_out_after_the_grace_period(link: FleetLink) -> None:
-    world = started(0, granite(), [spec(granite(), 0.6)] * 4, link)
-    world.leave(world.device(3))
+    world = started(0, qwen(), [spec(qwen(), 0.45)] * 4, link)
+    world.leave(world.devices[world.layout.primary[0].device])
     assert world.run_until(lambda: all(d.table.absent for d in world.up()), 5) <= 0.1
     unbroken(world)
     world.run(GRACE_S - 1)
     assert world.layout.generation == 1
     assert world.run_until(lambda: decided(world), 5) <= 2
-    assert settle(world).owned() == [512, 512, 512, 0]
-    assert len(world.placements(world.device(0))) == 3
+    assert sorted(settle(world).owned()) == [0, *[len(qwen().lots()) // 3] * 3]
+    assert len(world.placements(world.up()[0])) == 3
 
 
 def test_a_bidder_passes_through_its_states_at_the_start_and_after_a_loss() -> None:
@@ -371,7 +373,7 @@ def test_a_holder_with_room_for_the_whole_model_loads_all_of_it() -> None:
 @both_links
 @pytest.mark.parametrize("seed", range(3))
 def test_a_third_device_takes_the_middle_so_that_the_others_load_nothing_first(seed, link) -> None:
-    world = world_of(seed, granite(), [spec(granite(), 0.51)] * 3, link)
+    world = world_of(seed, qwen(), [spec(qwen(), 0.51)] * 3, link)
     *holders, third = Random(seed).sample([*world.devices.values()], 3)
     for device in holders:
         world.start(device)

@@ -229,7 +229,7 @@ class Auction:
         can report that the model does not fit.
         """
         self._bid_generation = generation
-        fleet = fleet_of(swarm.demand, offers)
+        fleet = fleet_of(swarm.demand, offers, swarm.workload)
         takes_part = swarm.me.origin in fleet.devices
         if fleet == self._unplannable:
             layout = None

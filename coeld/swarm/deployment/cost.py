@@ -6,7 +6,7 @@ fitted to the scaling benchmark (docs/benchmarks.md).
 A *route* is the sequence of stages that a request passes through. A *stage* is a range of layers
 on one device, or on several *ranks* that share each layer (a tensor-parallel group). A *pass* takes
 some *rows* through a stage: one token in decode, a batch of the prompt in prefill. The
-*coordinator* is the device at which the request arrived.
+*coordinator* is the device that calls the stages and samples.
 
 **Weights.** A pass reads each weight that it uses once; with several rows the arithmetic may take
 longer (the roofline model: Williams, Waterman, Patterson, CACM 2009). Offloaded experts are read at
@@ -149,6 +149,24 @@ class CostModel:
         """Return the cost of decoding one token."""
         calls = Cost(calls=sum(self.call_ns(stage, coordinator) for stage in route))
         return _total([*map(self.stage, route), calls, self._head(route[-1], coordinator)])
+
+    def coordinating_ns(self, route: Sequence[StageBlocks], coordinator: NodeId) -> int:
+        """Return the part of a token's time that depends on the coordinator."""
+        calls_ns = sum(self.call_ns(stage, coordinator) for stage in route)
+        return calls_ns + sum(self._head(route[-1], coordinator))
+
+    def step_ns(self, route: Sequence[StageBlocks], coordinator: NodeId, requests: int) -> int:
+        """Return the time in which each of several requests decodes one token. The engine divides
+        them into as many batches as there are stages."""
+        batches = min(requests, len(route))
+        rows = -(-requests // batches)
+        head_ns = sum(self._head(route[-1], coordinator))
+        stages_ns = [sum(self.stage(stage, rows)) for stage in route]
+        calls_ns = sum(self.call_ns(stage, coordinator, rows) for stage in route)
+        latency_ns = sum(stages_ns) + calls_ns + head_ns
+        if batches == 1:
+            return latency_ns
+        return max(latency_ns, batches * (self._busiest_device_ns(route, stages_ns) + head_ns))
 
     def prompt_ns(
         self, route: Sequence[StageBlocks], coordinator: NodeId, tokens: int, cached: int = 0

@@ -1,4 +1,4 @@
-"""Detects that changed measurements allow a much better layout than the one in use. Pure."""
+"""Detects that new measurements or another workload allow a much better layout. Pure."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -25,7 +25,7 @@ class DriftDetector:
         self._next_search_at = -NEVER
 
     def update(self, swarm: Swarm, layout: Layout, offers: Sequence[Offer], now: float) -> None:
-        """Search again if the interval is over and the offers have changed."""
+        """Search again if the interval is over and the offers or the workload have changed."""
         if layout is not self._layout:
             self.delay_s = None
             self._layout = layout
@@ -35,7 +35,7 @@ class DriftDetector:
             self.due = self._next_search_at
             return
         self.due = NEVER
-        fleet = fleet_of(swarm.demand, offers)
+        fleet = fleet_of(swarm.demand, offers, swarm.workload)
         if fleet != self._searched:
             self._searched = fleet
             self._next_search_at = now + SEARCH_INTERVAL_S

@@ -18,6 +18,7 @@ from coeld.sizing.shares import GROUP_MAX, SHARDS_MAX, WORK_MAX
 from coeld.swarm.snapshot import Offer
 from coeld.wire.layout import PARTICIPANTS_MAX, Standing
 from coeld.wire.records import MeasuredLink
+from coeld.wire.workload import DEFAULT_WORKLOAD, WorkloadSummary
 
 CUT_US: Final = 150
 """This stands in for `FleetDevice.cut_us` where it has not been measured."""
@@ -68,7 +69,7 @@ class FleetDevice:
     disk_mb_per_s: int = 0
     standing: Standing = Standing.READY
     asks: bool = True
-    """Requests are expected to arrive here."""
+    """It may coordinate requests."""
     spare_bytes: int = 0
     cache_bytes: int = 0
     """`Resources` explains these two."""
@@ -100,6 +101,7 @@ class Fleet:
     miss_exponent: float = 0
     """This is k: with a share x of the experts on disk, a token misses xᵏ of its own. It is 0 until
     measured."""
+    workload: WorkloadSummary = DEFAULT_WORKLOAD
 
     def link(self, source: NodeId, target: NodeId) -> FleetLink:
         return self.links.get((source, target), LAN)
@@ -114,7 +116,9 @@ class Fleet:
         return len(nodes) == 1 or (measured and fast and len(nodes) <= GROUP_MAX)
 
 
-def fleet_of(demand: ModelDemand, records: Collection[Offer]) -> Fleet:
+def fleet_of(
+    demand: ModelDemand, records: Collection[Offer], workload: WorkloadSummary = DEFAULT_WORKLOAD
+) -> Fleet:
     crowds = crowds_percent([record.device.cores for record in records])
     devices = {r.origin: _device(demand, r, c) for r, c in zip(records, crowds, strict=True)}
     measured = {(r.origin, k.node): k for r in records for k in r.device.links if k.node in devices}
@@ -122,7 +126,8 @@ def fleet_of(demand: ModelDemand, records: Collection[Offer]) -> Fleet:
     links = {(a, b): both_ways(measured.get((a, b)), measured.get((b, a))) or LAN for a, b in pairs}
     pipelines = not any(record.device.spans_off for record in records)
     requantizes = not any(record.device.requantize_off for record in records)
-    return Fleet(demand, leveled(devices), links, pipelines, requantizes, miss_exponent(records))
+    exponent = miss_exponent(records)
+    return Fleet(demand, leveled(devices), links, pipelines, requantizes, exponent, workload)
 
 
 def leveled(devices: Mapping[NodeId, FleetDevice]) -> dict[NodeId, FleetDevice]:
@@ -173,8 +178,7 @@ def standing_of(record: Offer) -> Standing:
 def participants(
     demand: ModelDemand, records: Iterable[Offer], incumbents: Collection[NodeId]
 ) -> list[Offer]:
-    """Choose the devices that take part in a round: the fastest, as many as can share a layer, and
-    more until they have room to spare."""
+    """Choose the devices that take part in a round."""
 
     def order(record: Offer) -> tuple[bool, int, NodeId]:
         speed, _ = _speeds(demand, record)
@@ -182,13 +186,20 @@ def participants(
             speed *= INCUMBENT_BONUS
         return standing_of(record) is Standing.LAST_RESORT, -speed, record.origin
 
-    chosen: list[Offer] = []
+    ranked = sorted(records, key=order)
+    return ranked[: taking_part(demand, [r.budget_bytes - demand.trunk_bytes for r in ranked])]
+
+
+def taking_part(demand: ModelDemand, rooms_bytes: Sequence[int]) -> int:
+    """Count the devices of a round, given the room of each with the fastest first: as many as can
+    share a layer, and more until they have room to spare."""
+    count = 0
     wanted_bytes = ROOM_WANTED * demand.bytes_of(demand.all_lots)
-    for record in sorted(records, key=order)[:PARTICIPANTS_MAX]:
-        if wanted_bytes > 0 or len(chosen) < SHARDS_MAX:
-            chosen.append(record)
-            wanted_bytes -= demand.usable_bytes(record.budget_bytes - demand.trunk_bytes)
-    return chosen
+    for room_bytes in rooms_bytes[:PARTICIPANTS_MAX]:
+        if wanted_bytes > 0 or count < SHARDS_MAX:
+            count += 1
+            wanted_bytes -= demand.usable_bytes(room_bytes)
+    return count
 
 
 def both_ways(out: MeasuredLink | None, back: MeasuredLink | None) -> FleetLink | None:

@@ -1,9 +1,9 @@
 """Plans one device's bid: the cheapest layout that it can find for a fleet. Pure.
 
 Every bidder prices the obvious candidates: the fastest or the largest few devices as a pipeline, as
-one tensor-parallel group, and as a pipeline of groups. It then varies its own role in the best of
-them: out, in another stage, with a larger or a smaller share. Bidders therefore search different
-neighbourhoods, and the auction keeps the best of all.
+one tensor-parallel group, and as pipelines of similar groups. It then varies its own role in the
+best of them: out, in another stage, with a larger or a smaller share. Bidders therefore search
+different neighbourhoods, and the auction keeps the best of all.
 
 Stages and ranks are priced in the order of the devices' ids, so shares do not depend on the order
 of joining. The best are then reordered so that holders keep as much as possible of what they have.
@@ -14,6 +14,7 @@ fits no other way. If it exceeds all memory, the cheaper of offloading and requa
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain, pairwise
 from typing import Final, NamedTuple
 
 from coeld.ids import NodeId
@@ -21,7 +22,7 @@ from coeld.sizing.lot_sets import layer_set
 from coeld.sizing.shares import GROUP_MAX, SHARDS_MAX
 from coeld.swarm.deployment.context import with_context
 from coeld.swarm.deployment.cost import CostModel
-from coeld.swarm.deployment.fleet import Fleet
+from coeld.swarm.deployment.fleet import Fleet, taking_part
 from coeld.swarm.deployment.outlines import (
     Group,
     LayoutBuilder,
@@ -30,9 +31,10 @@ from coeld.swarm.deployment.outlines import (
     StageOutline,
     Structure,
 )
-from coeld.swarm.deployment.price import quote
+from coeld.swarm.deployment.price import Pricing, Times
 from coeld.swarm.deployment.standby import standby_for
 from coeld.wire.layout import Block, Layout, Participant, Standing, ranks, shares, stages
+from coeld.wire.workload import DEFAULT_WORKLOAD
 
 LAST_RESORT_SLOWDOWN: Final = 16
 """A paused device is priced as if it were this many times slower."""
@@ -41,15 +43,24 @@ POWERS: Final = 1, 2, 16
 the fastest first."""
 VARIED: Final = 3
 """A bidder varies its role in this many structures."""
+NEAR_PERCENT: Final = 10
+"""It also varies those that fewer devices would have, if they cost at most this much more than the
+best. Otherwise one more device could make the search miss a layout that it had found."""
 TUNING_STEPS: Final = 6
 TUNING_GAIN_PERCENT: Final = 1
 """Uneven shares must gain this much, so that equal devices get equal ones."""
 STAYING_BONUS_PERCENT: Final = 2
 """The layout in use gets this discount, since moving weights takes time."""
+DECODE_LOSS_PERCENT: Final = 2
+PREFILL_GAIN_PERCENT: Final = 30
+"""The default workload is a guess. For it, more devices may lose more than DECODE_LOSS_PERCENT of
+the decode speed only if they gain this much in prefill, and no device can answer alone."""
 
 
 class LayoutCandidate(NamedTuple):
     price_ns: int
+    times: Times
+    holders: int
     blocks: tuple[Block, ...]
     requantized: tuple[int, ...]
     replicas: tuple[NodeId, ...]
@@ -60,26 +71,45 @@ class LayoutCandidate(NamedTuple):
 def plan(fleet: Fleet, bidder: NodeId | None, present: Layout | None = None) -> Layout | None:
     """Return the cheapest layout found, or None if the fleet cannot hold the model. Without a
     bidder, no role is varied."""
-    fleet = _weighted(fleet)
-    found = Search(fleet, Overflow.NONE).best(bidder, present)
+    return _bid(_weighted(fleet), bidder, present, {})
+
+
+def _bid(
+    fleet: Fleet, bidder: NodeId | None, present: Layout | None, searches: dict[Overflow, "Search"]
+) -> Layout | None:
+    """Bids for one fleet may share their `searches`, so that no layout is priced twice."""
+
+    def best(kind: Overflow) -> LayoutCandidate | None:
+        if kind not in searches:
+            searches[kind] = Search(fleet, kind)
+        return searches[kind].best(bidder, present)
+
+    found = best(Overflow.NONE)
     if found is None:
         kinds = [Overflow.OFFLOAD] if any(d.disk_bytes for d in fleet.devices.values()) else []
         if fleet.requantizes and fleet.demand.requantized_lot_bytes:
             kinds.append(Overflow.REQUANTIZE)
-        found = _cheapest(Search(fleet, kind).best(bidder, present) for kind in kinds)
+        found = _cheapest(map(best, kinds))
     return found and with_context(fleet, _layout(fleet, found, bidder))
 
 
 def predicted_winner(fleet: Fleet) -> Layout | None:
-    """Return the outcome of a round in which all devices bid."""
-    bids = filter(None, (plan(fleet, node) for node in [*fleet.devices][: 2 * SHARDS_MAX]))
+    """Return the outcome of a round in which all devices that take part bid."""
+    ranked = sorted(fleet.devices.items(), key=lambda each: (-each[1].mb_per_s, each[0]))
+    count = taking_part(fleet.demand, [device.memory_bytes for _, device in ranked])
+    fleet = _weighted(replace(fleet, devices=dict(ranked[:count])))
+    searches: dict[Overflow, Search] = {}
+    bidders = [node for node, _ in ranked[: min(count, 2 * SHARDS_MAX)]]
+    bids = filter(None, (_bid(fleet, node, None, searches) for node in bidders))
     return min(bids, key=lambda layout: layout.price_ns, default=None)
 
 
 def price_ns(fleet: Fleet, layout: Layout) -> int:
-    """Price a layout with the present offers, which must include all its holders."""
-    model = CostModel(_weighted(fleet), layout.offloading)
-    return quote(model, layout.primary, len(layout.requantized)).price_ns
+    """Price a layout with the present offers and workload. All its holders must offer."""
+    pricing = Pricing(CostModel(_weighted(fleet), layout.offloading))
+    return pricing.price_ns(
+        pricing.slowest(layout.primary, layout.replicas), len(layout.requantized)
+    )
 
 
 def _weighted(fleet: Fleet) -> Fleet:
@@ -109,6 +139,7 @@ def _layout(fleet: Fleet, found: LayoutCandidate, bidder: NodeId | None) -> Layo
         offloading=found.overflow is Overflow.OFFLOAD,
         price_ns=found.price_ns,
         bidder=bidder,
+        workload=fleet.workload,
     )
 
 
@@ -123,7 +154,7 @@ class Search:
         self._fleet = fleet
         self._overflow = overflow
         self._builder = LayoutBuilder(fleet, overflow)
-        self._model = CostModel(fleet, overflow is Overflow.OFFLOAD)
+        self._pricing = Pricing(CostModel(fleet, overflow is Overflow.OFFLOAD))
         self._nodes = [
             n for n in fleet.devices if fleet.demand.usable_bytes(self._builder.limits[n])
         ]
@@ -162,7 +193,29 @@ class Search:
         for structure in dict.fromkeys(structures):
             if structure not in tried and (candidate := self._balanced(structure)):
                 tried[structure] = candidate
-        return sorted(tried, key=lambda each: tried[each].price_ns)[:VARIED]
+        ranked = sorted(tried, key=lambda each: tried[each].price_ns)
+        chosen: list[Structure] = []
+        for structure in (each for each in ranked if not self._is_poor_trade(tried[each])):
+            found, cheaper = tried[structure], [tried[each] for each in chosen]
+            if cheaper[VARIED - 1 :] and (
+                100 * found.price_ns > (100 + NEAR_PERCENT) * cheaper[0].price_ns
+            ):
+                break
+            if sum(each.holders <= found.holders for each in cheaper) < VARIED:
+                chosen.append(structure)
+        return chosen or ranked[:1]
+
+    def _is_poor_trade(self, found: LayoutCandidate) -> bool:
+        """Check whether it gives up the decode speed of fewer devices for too little, while the
+        workload is not known."""
+        decode_ns = found.times.decode_ns * (100 - DECODE_LOSS_PERCENT) // 100
+        prefill_ns = found.times.prefill_ns * (100 + PREFILL_GAIN_PERCENT) // 100
+        return self._fleet.workload == DEFAULT_WORKLOAD and any(
+            other.holders < found.holders
+            and other.times.decode_ns < decode_ns
+            and (other.holders == 1 or other.times.prefill_ns < prefill_ns)
+            for other in filter(None, self._priced.values())
+        )
 
     def _structures(self) -> Iterator[Structure]:
         devices, limits = self._fleet.devices, self._builder.limits
@@ -170,7 +223,8 @@ class Search:
         by_size = sorted(by_speed, key=lambda node: -limits[node])
         for ranked in dict.fromkeys(map(tuple, (by_speed, by_size, *self._islands(by_speed)))):
             for nodes in self._prefixes(ranked):
-                options: list[list[Group]] = [[(n,) for n in nodes], [nodes], self._islands(nodes)]
+                islands = self._islands(nodes)
+                options = [*_even_groups(tuple(chain(*islands))), islands]
                 yield from filter(self._is_allowed, map(_ordered, options))
 
     def _prefixes(self, ranked: Group) -> list[Group]:
@@ -228,7 +282,8 @@ class Search:
     def _tuned(self, found: LayoutCandidate, node: NodeId) -> LayoutCandidate:
         """Change the share of one device step by step, as long as that lowers the price."""
         for _ in range(TUNING_STEPS):
-            better = _cheapest(map(self._outlined, _other_shares(found.outline, node)))
+            others = filter(None, map(self._outlined, _other_shares(found.outline, node)))
+            better = _cheapest(each for each in others if not self._is_poor_trade(each))
             if not better or better.price_ns * 100 > found.price_ns * (100 - TUNING_GAIN_PERCENT):
                 break
             found = better
@@ -241,15 +296,16 @@ class Search:
         return _cheapest([self._quoted(mostly_whole), self._balanced((nodes,))])
 
     def _kept(self, present: Layout | None) -> LayoutCandidate | None:
-        """Price the layout in use with its discount, if it is still possible."""
+        """Price the layout in use with its discount, if it is still possible, and the replicas
+        would not take all its requests."""
         if present is None or not self._builder.holds(present.primary):
             return None
         if not self._is_allowed(tuple(tuple(ranks(s)) for s in stages(present.primary))):
             return None
         found = self._quoted(present.primary)
-        return found and found._replace(
-            price_ns=found.price_ns * (100 - STAYING_BONUS_PERCENT) // 100
-        )
+        if found is None or found.times < self._pricing.on_blocks(found.blocks, 1):
+            return None
+        return found._replace(price_ns=found.price_ns * (100 - STAYING_BONUS_PERCENT) // 100)
 
     def _outlined(self, outline: Outline | None) -> LayoutCandidate | None:
         found = self._quoted(self._builder.blocks(outline)) if outline else None
@@ -261,11 +317,20 @@ class Search:
         if blocks not in self._priced:
             self._priced[blocks] = None
             if (layers := self._builder.requantized(blocks)) is not None:
-                price, replicas = quote(self._model, blocks, len(layers))
+                replicas = self._pricing.replicas(blocks)
+                times = self._pricing.slowest(blocks, replicas)
+                price = self._pricing.price_ns(times, len(layers))
                 self._priced[blocks] = LayoutCandidate(
-                    price, blocks, layers, replicas, self._overflow
+                    price, times, len(ranks(blocks)), blocks, layers, replicas, self._overflow
                 )
         return self._priced[blocks]
+
+
+def _even_groups(nodes: Group) -> Iterator[list[Group]]:
+    """Yield the devices as a pipeline, and in one to SHARDS_MAX groups of nearly equal size."""
+    for count in (len(nodes), *range(1, min(len(nodes), SHARDS_MAX + 1))):
+        borders = (len(nodes) * at // count for at in range(count + 1))
+        yield [nodes[begin:end] for begin, end in pairwise(borders)]
 
 
 def _ordered(groups: Iterable[Iterable[NodeId]]) -> Structure:

@@ -1,109 +1,98 @@
-"""Prices a bid: decode, prefill and balance become one time per generated token. Pure.
+"""Prices a bid: the time per generated token of the swarm's workload, with its prompts. Pure.
 
-The time is the geometric mean of a short chat's, which is all decode, and that of a request with a
-long prompt. It is averaged over all devices that a request may arrive at. A part of the busiest
-device's load is added, and a penalty for uneven shares among equal devices.
+Requests are forwarded to where they end soonest. So they meet at the best coordinator of the
+layout's blocks, and spread over the replicas while that is faster. The slowest of the requests that
+run at once sets the price.
 """
 
-from collections import Counter, defaultdict
-from collections.abc import Sequence
-from math import isqrt
+from collections.abc import Iterator, Sequence
+from functools import cache, partial
+from heapq import merge
+from itertools import islice
 from typing import Final, NamedTuple
 
 from coeld.ids import NodeId
 from coeld.swarm.deployment.cost import CostModel
-from coeld.wire.layout import Block, StageBlocks, alone, stages
+from coeld.wire.layout import Block, StageBlocks, Standing, alone, stages
 
-PROMPT_TOKENS: Final = 2048
-ANSWER_TOKENS: Final = 512
-"""The request that is priced has a prompt and an answer of these lengths."""
-LOAD_PERCENT: Final = 50
-"""This part of the busiest device's time per token is added, since it limits several requests at
-once."""
-UNEVEN_PERCENT: Final = 5
-"""Leaving out one of several equal devices must gain this much. Uneven shares pay in proportion."""
 REQUANTIZED_FACTOR: Final = 3
 """Requantizing makes answers worse, so it wins only where offloading is this many times slower; one
 more if all layers lose bits."""
 
 
-class Quote(NamedTuple):
-    price_ns: int
-    replicas: tuple[NodeId, ...]
-    """These devices have room for the whole model, and answer faster alone."""
-
-
 class Times(NamedTuple):
-    """Holds two times per generated token."""
+    """Holds two times per generated token of one request."""
 
     request_ns: int
-    """This includes the token's part of the prompt."""
+    """This includes the token's part of the prompts."""
     decode_ns: int
 
     @property
-    def mean_ns(self) -> int:
-        """The mean is geometric, so that a faster prefill must make up for a slower decode, which
-        short chats feel."""
-        return isqrt(self.request_ns * self.decode_ns)
+    def prefill_ns(self) -> int:
+        return self.request_ns - self.decode_ns
 
 
-def quote(model: CostModel, blocks: Sequence[Block], requantized: int = 0) -> Quote:
-    """Price blocks by the mean speed of all devices that requests may arrive at, so that a slow one
-    counts for little. `requantized` counts layers."""
-    route = stages(blocks)
-    load = Counter[NodeId]()
-    times_ns: list[int] = []
-    replicas: list[NodeId] = []
-    askers = [node for node, device in model.devices.items() if device.asks] or [*model.devices]
-    for node in askers:
-        found = times(model, route, node)
-        own = _alone_times(model, node)
-        if own and own.mean_ns < found.mean_ns:
-            found = own
-            replicas.append(node)
-            (only_stage,) = _alone(model, node)
-            load[node] += _load_ns(model, only_stage[0])
-        times_ns.append(found.mean_ns)
-    for block in blocks:
-        load[block.device] += (len(askers) - len(replicas)) * _load_ns(model, block)
-    price_ns = len(askers) / sum(1 / max(1, ns) for ns in times_ns)
-    price_ns += max(load.values()) * LOAD_PERCENT / 100 / len(askers)
-    factor = 1 + _unevenness(model, blocks, replicas) * UNEVEN_PERCENT / 100
-    if requantized:
-        factor *= REQUANTIZED_FACTOR + requantized / model.demand.layers
-    return Quote(round(price_ns * factor), tuple(replicas))
+class Pricing:
+    """Prices layouts for the workload of one fleet."""
+
+    def __init__(self, model: CostModel) -> None:
+        self._model = model
+        self._users = model.fleet.workload.users
+        devices, demand = model.devices, model.demand
+        self._coordinators = [node for node, device in devices.items() if device.asks] or [*devices]
+        self._roomy = [
+            node
+            for node in self._coordinators
+            if devices[node].standing is not Standing.LAST_RESORT
+            and not demand.missing_bytes([devices[node].memory_bytes])
+        ]
+        self._alone = cache(self._alone_times)
+
+    def replicas(self, blocks: Sequence[Block]) -> tuple[NodeId, ...]:
+        """Return the devices without a block that can hold the model, and answer faster alone."""
+        route, holders = stages(blocks), {block.device for block in blocks}
+        return tuple(
+            node
+            for node in self._roomy
+            if node not in holders
+            and self._alone(node, 1) < times(self._model, route, node, self._users)
+        )
+
+    def price_ns(self, slowest: Times, requantized: int = 0) -> int:
+        """`requantized` counts layers."""
+        factor = REQUANTIZED_FACTOR + requantized / self._model.demand.layers if requantized else 1
+        return round(slowest.request_ns * factor)
+
+    def slowest(self, blocks: Sequence[Block], replicas: Sequence[NodeId]) -> Times:
+        """Return the times of the slowest of the workload's requests."""
+        if not (usable := [node for node in replicas if node in self._roomy]):
+            return self.on_blocks(blocks, self._users)
+        counts = range(1, self._users + 1)
+
+        def filling(node: NodeId) -> Iterator[Times]:
+            return (self._alone(node, count) for count in counts)
+
+        # Each place offers its times for 1, 2, ... requests, and each request takes the best left.
+        on_blocks = (self.on_blocks(blocks, count) for count in counts)
+        return max(islice(merge(on_blocks, *map(filling, usable)), self._users))
+
+    def on_blocks(self, blocks: Sequence[Block], requests: int) -> Times:
+        """Time requests that meet at the best coordinator of these blocks."""
+        route = stages(blocks)
+        coordinator = min(self._coordinators, key=partial(self._model.coordinating_ns, route))
+        return times(self._model, route, coordinator, requests)
+
+    def _alone_times(self, node: NodeId, requests: int) -> Times:
+        demand = self._model.demand
+        return times(self._model, alone(node, demand.layers, demand.experts), node, requests)
 
 
-def times(model: CostModel, route: Sequence[StageBlocks], coordinator: NodeId) -> Times:
-    token_ns = sum(model.token(route, coordinator))
-    prompt_ns = model.prompt_ns(route, coordinator, PROMPT_TOKENS)
-    return Times(token_ns + prompt_ns // ANSWER_TOKENS, token_ns)
-
-
-def _alone_times(model: CostModel, node: NodeId) -> Times | None:
-    if model.demand.missing_bytes([model.devices[node].memory_bytes]):
-        return None
-    return times(model, _alone(model, node), node)
-
-
-def _alone(model: CostModel, node: NodeId) -> tuple[StageBlocks]:
-    return alone(node, model.demand.layers, model.demand.experts)
-
-
-def _load_ns(model: CostModel, block: Block) -> int:
-    """Return how long a token's pass reads from this block."""
-    demand = model.demand
-    layer_bytes = demand.attention_bytes + demand.used * demand.expert_bytes
-    return block.size * layer_bytes * 1000 // (demand.experts * model.devices[block.device].work)
-
-
-def _unevenness(model: CostModel, blocks: Sequence[Block], replicas: Sequence[NodeId]) -> float:
-    """Return a value from 0, if devices of one speed own the same, to 1, if one owns nothing."""
-    owned = Counter[NodeId]()
-    by_speed: dict[int, list[int]] = defaultdict(list)
-    for block in blocks:
-        owned[block.device] += block.size
-    for node, device in model.devices.items():
-        if node not in replicas and device.memory_bytes >= model.demand.lot_bytes:
-            by_speed[device.work].append(owned[node])
-    return max((1 - min(lots) / max(lots) for lots in by_speed.values() if any(lots)), default=0)
+def times(
+    model: CostModel, route: Sequence[StageBlocks], coordinator: NodeId, requests: int = 1
+) -> Times:
+    """Time one of several requests on a route. They decode together, and each waits for the
+    prompts of all."""
+    workload = model.fleet.workload
+    token_ns = model.step_ns(route, coordinator, requests)
+    prompts_ns = requests * model.prompt_ns(route, coordinator, workload.prompt_tokens)
+    return Times(token_ns + prompts_ns // workload.answer_tokens, token_ns)

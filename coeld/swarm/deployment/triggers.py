@@ -7,7 +7,7 @@
 | that happens while standby blocks or offloading cover it, or a device is paused | after GRACE_S |
 | an idle device has lost several others, and the layout cannot run | after DEBOUNCE_S |
 | an idle device has lost most others, and is probably cut off itself | after GRACE_S |
-| measurements promise DRIFT_GAIN_PERCENT (`drift`) | after DRIFT_S |
+| measurements or the workload promise DRIFT_GAIN_PERCENT (`drift`) | after DRIFT_S |
 | they do, and the layout offloads, requantizes or has a group over slow links | after GRACE_S |
 """
 
@@ -40,7 +40,7 @@ class Trigger(NamedTuple):
 
 
 START: Final = Trigger("start")
-DRIFT: Final = Trigger("speeds, links or memory changed")
+DRIFT: Final = Trigger("speeds, links, memory or the workload changed")
 NO_STANDBY: Final = Trigger("the standbys do not suffice")
 
 

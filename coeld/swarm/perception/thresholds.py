@@ -20,12 +20,11 @@ from coeld.wire.records import (
     LINKS_MAX,
     MB_PER_S_MAX,
     NAME_CHARS_MAX,
-    RATE_MAX,
     RTT_US_MAX,
     DeviceRecord,
     MeasuredLink,
-    Rates,
 )
+from coeld.wire.workload import RATE_MAX, Rates
 
 STEP: Final = 1.5
 BAND: Final = STEP**1.1

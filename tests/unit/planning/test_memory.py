@@ -14,6 +14,7 @@ from coeld.planning.forecast import Workload, choose_width, forecast, lacking
 from coeld.sizing.facts import buffer_bytes
 from coeld.sizing.kv_bits import bytes_in
 from coeld.ui.cli import main
+from coeld.wire.workload import WorkloadSummary
 from lab.engines.span_devices import HIGH, LOW, A, B, Device, gathered
 from tests.unit.planning.test_plan import PI5, shape
 
@@ -142,8 +143,10 @@ def test_with_stripes_the_busiest_of_four_reads_about_a_quarter_of_the_experts()
 
 
 def planned(name: str, fleet: str, **changes):
+    """Plan for prompts that make every device worth a stage, also over Wi-Fi."""
+    usage = Workload(summary=WorkloadSummary(2048, 512))
     machines = [replace(machine, **changes) for machine in read_fleet(fleet)]
-    return forecast(shape(name).quantized_demand("Q4_0"), machines, Workload())
+    return forecast(shape(name).quantized_demand("Q4_0"), machines, usage)
 
 
 @pytest.mark.parametrize("link", ["ethernet", "wifi"])

@@ -27,7 +27,6 @@ from coeld.wire.records import (
     COUNTER_MAX,
     CUT_US_MAX,
     MB_PER_S_MAX,
-    RATE_MAX,
     RTT_US_MAX,
     Beat,
     Delta,
@@ -36,13 +35,20 @@ from coeld.wire.records import (
     MemberEntry,
     Message,
     ModelRecord,
-    Rates,
     Status,
     SyncRequest,
     decode,
     encode,
 )
 from coeld.wire.status_node import NodeStatus
+from coeld.wire.workload import (
+    RATE_MAX,
+    TOKENS_MAX,
+    USERS_MAX,
+    PeriodTotals,
+    Rates,
+    WorkloadSummary,
+)
 
 ME, PEER, THIRD = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)
 MODEL = ModelHash("5e" * 32)
@@ -99,6 +105,9 @@ models = st.builds(
     generation=counters,
     prepared=st.sampled_from(["", "0" * 16]),
     request_rates=st.builds(Rates, *[st.integers(0, RATE_MAX)] * 3),
+    period=st.none() | st.builds(PeriodTotals, *[st.integers(0, COUNTER_MAX)] * 5),
+    workload=st.none()
+    | st.builds(WorkloadSummary, *[st.integers(1, TOKENS_MAX)] * 2, st.integers(1, USERS_MAX)),
 )
 records = st.builds(
     DeviceRecord,

@@ -27,7 +27,6 @@ from coeld.wire.records import (
     MemberEntry,
     Message,
     ModelRecord,
-    Rates,
     Release,
     RolloutPhase,
     RolloutProgress,
@@ -38,6 +37,7 @@ from coeld.wire.records import (
     encode,
     read_record,
 )
+from coeld.wire.workload import PeriodTotals, Rates, WorkloadSummary
 
 A, B = NodeId("a" * 16), NodeId("b" * 16)
 MODEL = ModelRecord(
@@ -53,6 +53,8 @@ MODEL = ModelRecord(
     generation=12,
     prepared="0123456789abcdef",
     request_rates=Rates(64, 2048, 4096),
+    period=PeriodTotals(3, 900, 450, 21_000, 14_000),
+    workload=WorkloadSummary(292, 130, 2),
 )
 RECORD = DeviceRecord(
     origin=A,
@@ -198,6 +200,9 @@ BAD = {
     "next version not a hash": change(f"{SLOT} versions 3 1", "newest"),
     "unknown progress": change(f"{SLOT} versions 4", 3),
     "forbidden more than once": change("records 0 requantize_off", 2),
+    "answers without tokens": change(f"{SLOT} workload", [100, 0, 1]),
+    "too many users": change(f"{SLOT} workload", [100, 100, 65]),
+    "a negative total": change(f"{SLOT} period", [1, 1, 1, 1, -1]),
     "a negative rate": change(f"{SLOT} request_rates", [1, 2, -3]),
     "a rate beyond all": change(f"{SLOT} request_rates", [1, 2, 2**60]),
     "view not hexadecimal": change("view", "x" * 16, BEAT),

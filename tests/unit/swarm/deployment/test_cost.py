@@ -161,6 +161,16 @@ def test_the_work_of_a_call_counts_twice_at_the_caller_and_once_at_the_callee() 
 
 
 @pytest.mark.parametrize("seed", range(20))
+def test_a_step_is_a_token_for_one_request_and_never_shorter_for_more(seed: int) -> None:
+    rng = Random(seed)
+    costs = model(rng.choices([2000, 4000, 8000], k=4), 8, 2)
+    route = [group(0, *sorted(rng.sample(range(1, 8), 3)), 8)] * rng.randint(1, 3)
+    steps_ns = [costs.step_ns(route, "0", requests) for requests in range(1, 10)]
+    assert steps_ns[0] == sum(costs.token(route, "0")), f"{seed=}"
+    assert steps_ns == sorted(steps_ns), f"{seed=}"
+
+
+@pytest.mark.parametrize("seed", range(20))
 def test_faster_devices_or_links_never_make_a_route_dearer(seed: int) -> None:
     rng = Random(seed)
     speeds, route = (

@@ -1,5 +1,6 @@
 """What holds of every plan, over random fleets: it is valid, fits, and exists if there is room."""
 
+from collections import Counter
 from dataclasses import replace
 from itertools import combinations_with_replacement, pairwise, permutations
 from random import Random
@@ -12,8 +13,9 @@ from coeld.swarm.deployment.cost import CostModel
 from coeld.swarm.deployment.fleet import LAN, Fleet, FleetDevice, FleetLink
 from coeld.swarm.deployment.partition import cut
 from coeld.swarm.deployment.planner import plan, predicted_winner
-from coeld.swarm.deployment.price import times
+from coeld.swarm.deployment.price import Pricing, times
 from coeld.wire.layout import Standing, alone, decode_layout, shares, stages
+from coeld.wire.workload import WorkloadSummary
 from lab.simulation.fleets import WIFI, granite, qwen
 
 
@@ -97,6 +99,23 @@ def test_slow_devices_hardly_slow_down_one_that_holds_the_model(slowdown, link) 
     assert used.decode_ns <= own.decode_ns / 0.85
 
 
+def test_boards_that_can_answer_alone_keep_their_decode_speed_until_prompts_are_measured() -> None:
+    fleet = equal_fleet(granite(), 4, 1.2, WIFI)
+    slow_prefill = {node: replace(d, row_mb_per_s=25_000) for node, d in fleet.devices.items()}
+    fleet = replace(fleet, devices=slow_prefill)
+    assert len(predicted_winner(fleet).replicas) == 3
+    assert len(predicted_winner(replace(fleet, workload=WorkloadSummary(1000, 500))).holders) > 1
+
+
+def test_a_pipeline_is_not_kept_beside_a_replica_that_would_answer_everything() -> None:
+    fleet = equal_fleet(granite(), 4, 1.2, WIFI)
+    three = replace(equal_fleet(granite(), 3, 1.2, WIFI), workload=WorkloadSummary(8000, 50))
+    present = predicted_winner(three)
+    assert len(present.holders) == 3
+    chats = replace(fleet, workload=WorkloadSummary(50, 200))
+    assert all(len(plan(chats, node, present).replicas) == 3 for node in fleet.devices)
+
+
 def test_the_layout_in_use_stays_unless_another_gains_clearly() -> None:
     fleet = equal_fleet(granite(), 3, 0.6, WIFI)
     present, (first, device) = predicted_winner(fleet), next(iter(fleet.devices.items()))
@@ -115,3 +134,20 @@ def test_a_small_model_on_a_cable_decodes_no_slower_than_on_one_device(count: in
     model, first = CostModel(fleet := replace(fleet, devices=devices)), min(devices)
     own = times(model, alone(first, fleet.demand.layers, fleet.demand.experts), first)
     assert times(model, stages(predicted_winner(fleet).primary), first).decode_ns <= own.decode_ns
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_requests_are_priced_at_their_best_spread_over_route_and_replicas(seed: int) -> None:
+    rng, fleet = Random(seed), equal_fleet(granite(), 4, 1.2, LAN)
+    speeds = [3000, 6000, 11_400, 20_000]
+    chosen = sorted(rng.choices(speeds, k=4), reverse=True)  # the holder coordinates best
+    pairs = zip(fleet.devices.items(), chosen, strict=True)
+    devices = {node: replace(device, mb_per_s=speed) for (node, device), speed in pairs}
+    workload = WorkloadSummary(rng.choice([50, 2000]), 200, users := rng.randint(1, 6))
+    model = CostModel(replace(fleet, devices=devices, workload=workload))
+    holder, *replicas = devices
+    routes = {node: alone(node, granite().layers, granite().experts) for node in devices}
+    spreads = map(Counter, combinations_with_replacement(devices, users))
+    best = min(max(times(model, routes[n], n, count) for n, count in s.items()) for s in spreads)
+    pricing = Pricing(model)
+    assert pricing.slowest(routes[holder][0], replicas) == best, f"{seed=}"

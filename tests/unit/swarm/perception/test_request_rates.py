@@ -6,7 +6,7 @@ import pytest
 
 from coeld.swarm.events import Used
 from coeld.swarm.perception.thresholds import HALF_LIFE_S, RateMeter
-from coeld.wire.records import NO_REQUESTS, Rates
+from coeld.wire.workload import NO_REQUESTS, Rates
 
 
 class Device(RateMeter):

@@ -1,0 +1,54 @@
+"""Describes how a model is used, in counts and times. It holds no text."""
+
+from typing import Annotated, Final, NamedTuple
+
+from msgspec import Meta
+
+from coeld.wire.demand import Counter
+
+TOKENS_MAX: Final = 1 << 17
+USERS_MAX: Final = 64
+Tokens = Annotated[int, Meta(ge=1, le=TOKENS_MAX)]
+
+
+class WorkloadSummary(NamedTuple):
+    """Describes the typical request, for which layouts are priced."""
+
+    prompt_tokens: Tokens
+    """This counts only the tokens that are not cached."""
+    answer_tokens: Tokens
+    users: Annotated[int, Meta(ge=1, le=USERS_MAX)] = 1
+    """So many requests run at once."""
+
+
+DEFAULT_WORKLOAD: Final = WorkloadSummary(1024, 512)
+"""A new model starts from the mean of a chat with hardly any prompt and one with 2,048 tokens."""
+
+
+class PeriodTotals(NamedTuple):
+    """Adds up the answers that one device has coordinated within a few minutes."""
+
+    answers: Counter
+    prompt_tokens: Counter
+    answer_tokens: Counter
+    answer_ms: Counter
+    """This is the sum of their durations."""
+    busy_ms: Counter
+    """At least one of them was running for so long."""
+
+
+RATE_MAX: Final = 2**40
+"""No device reaches this rate per hour."""
+Rate = Annotated[int, Meta(ge=0, le=RATE_MAX)]
+
+
+class Rates(NamedTuple):
+    """Measures, per hour, the requests for one model that arrive at this device's own API."""
+
+    requests: Rate = 0
+    prompt_tokens: Rate = 0
+    tokens: Rate = 0
+    """This counts generated tokens."""
+
+
+NO_REQUESTS: Final = Rates()
