@@ -6,6 +6,7 @@ switch the node admits none, and this client reports when the last admitted one 
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Final, assert_never
 
@@ -19,6 +20,7 @@ from coeld.sizing.lot_sets import LotForm
 from coeld.store.store import Store
 from coeld.swarm.events import (
     Admit,
+    Answered,
     BackendChosen,
     Drained,
     DropLots,
@@ -107,11 +109,15 @@ class ModelClient:
     async def generate(self, ask: GenerationRequest) -> AsyncGenerator[AnswerEvent, None]:
         """Yield the events of an answer; closing the generator cancels it. Raises CoeldError."""
         self._require_model()
+        began_s = time.monotonic()
         with self.requests.start(commands.Generate(self.index, new_id(), ask)) as output:
             while True:
                 event = await output.receive()
                 if not isinstance(event, AnswerEvent):
                     raise unexpected(event)
+                if isinstance(event, Done):
+                    new = event.prompt_tokens - event.cached_tokens
+                    self.emit(Answered(new, event.completion_tokens, time.monotonic() - began_s))
                 yield event
                 if isinstance(event, Done):
                     return
