@@ -10,6 +10,8 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+from msgspec.structs import astuple
+
 from coeld.errors import ConfigError, UnsupportedModel
 from coeld.host.daemon_client import get_status
 from coeld.importing.sources.catalogue import catalogue, lookup
@@ -26,6 +28,7 @@ from coeld.ui.client import add_socket_options, socket_of
 from coeld.ui.models.names import stored_name
 from coeld.ui.render.plan_tables import as_json, show, show_known
 from coeld.wire.status import DaemonStatus
+from coeld.wire.workload import USERS_MAX, WorkloadSummary
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -80,6 +83,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="tokens that the KV cache must hold",
     )
+    parser.add_argument(
+        "--users",
+        type=integer_in_range(1, USERS_MAX),
+        metavar="N",
+        help="requests at once (default: 1; with --swarm, as many as it has measured)",
+    )
     add_kv_bits_option(parser)
     parser.add_argument("--list", action="store_true", help="show known shapes and profiles")
     parser.add_argument("--store", type=Path, metavar="DIR", help="where models are kept")
@@ -128,7 +137,11 @@ def run(arguments: argparse.Namespace) -> int:
     spans = status is None or status.agent.spans
     usage = Workload(arguments.prompt_tokens, context, arguments.split, spans)
     if status and status.node.model and status.node.model.hash == found.model:
-        usage = replace(usage, miss_exponent=status.node.routes.miss_exponent)
+        routes = status.node.routes
+        summary = WorkloadSummary(*astuple(routes.workload)) if routes.workload else usage.summary
+        usage = replace(usage, miss_exponent=routes.miss_exponent, summary=summary)
+    if arguments.users:
+        usage = replace(usage, summary=usage.summary._replace(users=arguments.users))
     plan = forecast(found, machines, usage)
     largest = max(machines, key=lambda machine: machine.budget_bytes)
     needed = devices_needed(found, largest, context)

@@ -11,6 +11,7 @@ from typing import Final
 from coeld.agent.api.monitoring.members import held_bytes
 from coeld.agent.checks import checks
 from coeld.agent.verdict import Named, away, present, since
+from coeld.ui.render.swarm_summary import workload_text
 from coeld.wire.status import OLDER_DAEMON, DaemonStatus, RequestStatus
 from coeld.wire.status_node import MemberStatus
 
@@ -70,6 +71,9 @@ def _models(status: DaemonStatus) -> Iterator[str]:
         if engine.stats and engine.stats.kv_bits:
             facts.append(f"{engine.stats.kv_bits}-bit KV cache")
         yield from _wrapped(": ".join(filter(None, (f"model {model.name}", ", ".join(facts)))))
+        tuned_for = status.node.routes.tuned_for
+        if tuned_for and len(present(status)) > 1 and not away(status):
+            yield f"  layout tuned for {workload_text(tuned_for)}"
         if engine.offload and engine.offload.lots:
             yield "  This device reads some experts from disk."
     loaded = [one.name for one in status.models if one.state == "open"]

@@ -14,7 +14,8 @@ Changes = Sequence[tuple[str, Forecast]]
 
 def summary_lines(plan: Forecast, changes: Changes, devices_needed: int | None) -> list[str]:
     """Return a few short lines. `devices_needed` counts devices like the largest."""
-    lines = [_fit(plan), *_disk(plan), _speed(plan), f"Would help: {_advice(plan, changes)}."]
+    lines = [_fit(plan), *_disk(plan), _speed(plan), *_users(plan)]
+    lines.append(f"Would help: {_advice(plan, changes)}.")
     if devices_needed and devices_needed > len(plan.machines):
         largest = max(plan.machines, key=lambda machine: machine.budget_bytes)
         lines.append(
@@ -64,6 +65,13 @@ def _speed(plan: Forecast) -> str:
     return f"Speed: {' to '.join(speeds)} tok/s; first token in {waits}."
 
 
+def _users(plan: Forecast) -> list[str]:
+    users = plan.usage.summary.users
+    if users == 1 or not plan.runs:
+        return []
+    return [f"With {users} users at once: {_rounded(plan.user_tokens_per_s)} tok/s for each."]
+
+
 def rough_duration(seconds: float) -> str:
     """Return an estimate in one unit, such as "45 s", "3 min" or "2.5 h"."""
     if seconds < 120:
@@ -77,9 +85,10 @@ def _rounded(tokens_per_s: float) -> str:
 
 def _advice(plan: Forecast, changes: Changes) -> str:
     """Name the change that brings the most speed, or else a way to make the model fit."""
-    what, best = max(changes, key=lambda change: change[1].tokens_per_s)
-    if best.tokens_per_s > GAIN_MIN * plan.tokens_per_s:
-        return f"{what} ({_rounded(best.tokens_per_s)} tok/s)"
+    what, best = max(changes, key=lambda change: change[1].user_tokens_per_s)
+    if best.user_tokens_per_s > GAIN_MIN * plan.user_tokens_per_s:
+        each = " for each" if plan.usage.summary.users > 1 else ""
+        return f"{what} ({_rounded(best.user_tokens_per_s)} tok/s{each})"
     if not plan.runs and plan.layout:
         return "a shorter context (--context-tokens), or more devices"
     if not plan.runs:

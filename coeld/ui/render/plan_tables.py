@@ -17,6 +17,7 @@ from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import lot_runs
 from coeld.ui.commands.status import layers_owned, table_of
 from coeld.ui.render.plan_summary import Changes, summary_lines
+from coeld.ui.render.swarm_summary import workload_text
 
 
 def as_json(
@@ -67,6 +68,9 @@ def as_json(
         "asked": plan.machines[plan.asker].name,
         "tokens_per_s": round(plan.tokens_per_s, 3),
         "best_tokens_per_s": round(plan.best_tokens_per_s, 3),
+        "workload": plan.usage.summary._asdict(),
+        "user_tokens_per_s": round(plan.user_tokens_per_s, 3),
+        "answering_alone": plan.replica_names,
         "token_us": plan.token_us,
         "in_step": [*dict.fromkeys(n for s in plan.route if s[1:] for n in plan.names(s))],
         "legs": [[plan.names(stage)[0], stage[0].first, stage[0].stop] for stage in plan.route],
@@ -176,6 +180,9 @@ def _show_memory(console: Console, plan: Forecast) -> None:
 def _show_speed(console: Console, plan: Forecast) -> None:
     if plan.requantized:
         console.print("The setting memory.narrow decides whether experts may lose bits to fit.")
+    console.print(f"The layout is tuned for {workload_text(plan.usage.summary)}.")
+    if plan.replica_names:
+        console.print(f"These devices answer alone: {', '.join(plan.replica_names)}.")
     console.print(f"The speed is predicted for requests to {plan.machines[plan.asker].name}.")
     noun = "stages" if len(plan.route) > 1 else "stage"
     way = f"{len(plan.route)} pipeline {noun}: " + ", ".join(
@@ -264,13 +271,15 @@ def _devices(plan: Forecast) -> Table:
 
 
 def _changes(plan: Forecast, tried: Changes) -> Table:
-    table = table_of("what would change", "with", "tok/s", "")
+    speed = "tok/s for each user" if plan.usage.summary.users > 1 else "tok/s"
+    table = table_of("what would change", "with", speed, "")
     for what, other in tried:
         if not other.runs:
             table.add_row(what, "", f"{other.missing_bytes / 1e9:.2f} GB still missing")
         else:
-            gain = round(100 * (plan.token_us / other.token_us - 1)) if plan.token_us else 0
-            table.add_row(what, f"{other.tokens_per_s:.1f}", f"{gain:+d} %" if gain else "the same")
+            now, then = plan.user_tokens_per_s, other.user_tokens_per_s
+            gain = round(100 * (then / now - 1)) if plan.runs else 0
+            table.add_row(what, f"{then:.1f}", f"{gain:+d} %" if gain else "the same")
     return table
 
 

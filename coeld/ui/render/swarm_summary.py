@@ -5,7 +5,8 @@ from typing import Final
 from coeld.agent.api.monitoring.members import name_of
 from coeld.wire.ipc.stats import OffloadStats
 from coeld.wire.status import DaemonStatus
-from coeld.wire.status_node import OpenModelStatus, RolloutStatus, RoutesStatus
+from coeld.wire.status_node import OpenModelStatus, RolloutStatus, RoutesStatus, WorkloadStatus
+from coeld.wire.workload import WorkloadSummary
 
 PROGRESS: Final = {
     "fetching": "is being fetched",
@@ -22,6 +23,12 @@ def served(model: OpenModelStatus, routes: RoutesStatus) -> str:
     return f"{model.name}: {size}, {100 * routes.covered // max(1, routes.total)} % loaded"
 
 
+def workload_text(workload: WorkloadStatus | WorkloadSummary) -> str:
+    users = f"{workload.users} users" if workload.users > 1 else "1 user"
+    prompts, answers = workload.prompt_tokens, workload.answer_tokens
+    return f"{users}, {prompts:,} new prompt tokens and answers of {answers:,}"
+
+
 def headline(status: DaemonStatus) -> str:
     """Returns the line of `served`, followed by the layout and a line for each problem."""
     node, engine = status.node, status.engine
@@ -30,6 +37,10 @@ def headline(status: DaemonStatus) -> str:
     text, routes = served(node.model, node.routes), node.routes
     if routes.summary:
         text += f"\n{routes.summary}"
+    if routes.tuned_for:
+        text += f"\ntuned for {workload_text(routes.tuned_for)}"
+    if routes.workload:
+        text += f"\nrecent workload: {workload_text(routes.workload)}"
     if routes.next:
         text += f"\npreparing {routes.next}"
     for device, why in engine.avoided.items():

@@ -5,6 +5,7 @@ from typing import Any
 from coeld.ui.render.overview import overview
 from tests.harness.swarm_status import judged, member, path_to, swarm, typed
 
+WORKLOAD = {"prompt_tokens": 11_223, "answer_tokens": 1_478, "users": 12}
 NOW = 1_800_000_000
 
 
@@ -29,6 +30,7 @@ def test_four_busy_devices_of_which_one_is_away_fit_24_lines_of_80_columns() -> 
         request("prefill", remaining_s=185),
         request("decode", generated_tokens=57),
     ]
+    status["node"]["routes"]["tuned_for"] = WORKLOAD
     lines = lines_of(status)
     assert len(lines) <= 24
     assert max(map(len, lines)) <= 80
@@ -46,6 +48,13 @@ def test_four_busy_devices_of_which_one_is_away_fit_24_lines_of_80_columns() -> 
         assert line in text
     assert any(line.startswith("raspberry~he-attic-0 away since 2027-01-0") for line in text)
     assert "power supply is too weak" in " ".join(text)
+
+
+def test_a_swarm_says_what_its_layout_is_tuned_for() -> None:
+    status = swarm(*map(member, range(4)))
+    status["node"]["routes"]["tuned_for"] = WORKLOAD
+    expected = "  layout tuned for 12 users, 11,223 new prompt tokens and answers of 1,478"
+    assert expected in lines_of(status)
 
 
 def test_a_start_shows_its_progress() -> None:
