@@ -142,6 +142,7 @@ def _node_config(reach: Endpoint, name: str, mqtt_port: int) -> NodeConfig:
         suspicion_ms=swarm.suspicion_ms,
         spans=swarm.spans,
         requantize=config.memory.narrow,
+        idle_s=config.model.idle_s,
         cores=core_share(config.engine.threads or usable_cores()),
     )
 

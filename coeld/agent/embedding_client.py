@@ -1,5 +1,6 @@
 """The agent's end of the embedding models that run on this device: requests, and keep-alives."""
 
+import math
 import time
 from collections import Counter
 from collections.abc import Collection
@@ -39,6 +40,8 @@ class EmbeddingClient:
         self._send = send
         self.requests = PendingRequests(send)
         self.engine_runs = False
+        self.idle_s = math.inf
+        """This limits every keep-alive."""
         self.open_until: dict[str, float] = {}
         """This maps each open model to the time.monotonic() at which it is closed."""
         self._keep_alive_s: dict[str, float] = {}
@@ -60,7 +63,8 @@ class EmbeddingClient:
             self._running -= Counter([name])
             if keep_alive_s is not None:
                 self._keep_alive_s[name] = keep_alive_s
-            self.open_until[name] = time.monotonic() + self._keep_alive_s.get(name, KEEP_ALIVE_S)
+            kept_s = min(self._keep_alive_s.get(name, KEEP_ALIVE_S), self.idle_s)
+            self.open_until[name] = time.monotonic() + kept_s
             self.expire(self.open_until)
 
     def expire(self, installed: Collection[str]) -> None:

@@ -77,3 +77,6 @@ class ModelSettings(Struct, frozen=True):
     install: tuple[Text, ...] = ()
     """Models to install at the first start, as `coeld model add` names them. One device of the
     swarm downloads each, and the others fetch it from there."""
+    idle_s: Annotated[float, Meta(ge=0.0, le=31_536_000.0)] = 0.0
+    """Seconds without a request after which any model is closed, whatever its keep-alive; the next
+    request opens it again. Set it on every device. 0 = the default model stays open."""

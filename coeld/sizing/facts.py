@@ -415,3 +415,6 @@ class NodeConfig:
     requantize: bool = True
     """Hold layers in fewer bits than stored where the swarm lacks memory for the model, unless one
     device with the model turns this off."""
+
+    idle_s: float = 0.0
+    """The device stops wanting a model after so long without a request; 0 means never."""
