@@ -37,6 +37,7 @@ from coeld.store.encoders import not_for_chat
 from coeld.swarm.events import (
     Event,
     SharedTableChanged,
+    UnloadRequested,
 )
 from coeld.swarm.node import Node
 from coeld.swarm.update.aliases import defaults_of, next_entry, targets
@@ -49,7 +50,7 @@ from coeld.wire.records import DeviceRecord
 from coeld.wire.status import ModelStatus
 
 REMOVE_S: Final = 5.0
-"""A removal is awaited this long. It continues afterwards if answers still use the model."""
+"""A removal or an unloading is awaited this long. It continues if answers still use the model."""
 REMOVE_POLL_S: Final = 0.025
 
 
@@ -69,6 +70,7 @@ class Models:
         self._settings, self._emit = config.engine, emit
         self._residency = node.residency
         self._configured = config.model.name
+        engine.embeddings.idle_s = config.model.idle_s or math.inf
         self.library = Library(engine.store, replica, config.model.name, emit)
         self.embeddings = Embeddings(engine.embeddings, node, transfers)
         self.replication = Replication(self.library, node, transfers, engine.slots)
@@ -298,11 +300,34 @@ class Models:
         until_s = self._engine.embeddings.open_until.get(name, math.inf)
         if until_s < math.inf:
             return max(0.0, until_s - time.monotonic())
+        now_s = asyncio.get_running_loop().time()
+        left_s = self._residency.idle_in_s(name, now_s)
         use = self._residency.uses.get(name)
-        if name == self.default or use is None or use.keep_alive_s in (None, math.inf):
-            return None
-        left_s = use.warm_until - asyncio.get_running_loop().time()
-        return use.keep_alive_s if use.running or use.waiting else max(0.0, left_s)
+        if name != self.default and use is not None and use.keep_alive_s is not None:
+            is_used = use.running or use.waiting
+            left_s = min(left_s, use.keep_alive_s if is_used else use.warm_until - now_s)
+        return max(0.0, left_s) if left_s < math.inf else None
+
+    async def unload(self, name: str, by_owner: bool) -> None:
+        """Close a chat model once its answers have ended. Only the owner overrides what other
+        devices want. Raises BadRequest."""
+        present = self._node.perception.present
+        keepers = [r.name or r.origin for r in present()[1:] if name in (w.name for w in r.wants)]
+        if keepers and not by_owner and name == self.default and self.state(name) != "closed":
+            raise BadRequest(
+                f"{name} stays open, because other devices use it or have it as their default: "
+                f"{', '.join(keepers)}. To unload it everywhere, ask on the device itself, or with "
+                "a key from `coeld key add NAME --manage-models`.",
+                "keep_alive",
+            )
+        self._emit(UnloadRequested(name, default_too=True, everywhere=by_owner))
+        until_s = time.monotonic() + (REMOVE_S if by_owner else 0)
+        while self._is_open_anywhere(name) and time.monotonic() < until_s:  # noqa: ASYNC110
+            await asyncio.sleep(REMOVE_POLL_S)
+
+    def _is_open_anywhere(self, name: str) -> bool:
+        slots = (slot for record in self._node.perception.present() for slot in record.models)
+        return any(slot.versions.name == name for slot in slots)
 
     def status(self) -> list[ModelStatus]:
         records = self._node.perception.present()

@@ -229,6 +229,8 @@ class UnloadRequested(ModelEvent, frozen=True):
     name: str
     default_too: bool = False
     """The default model is unloaded too, until the next request for it."""
+    everywhere: bool = False
+    """The other devices are asked to do the same, also with their defaults."""
 
 
 class SharedTableChanged(ModelEvent, frozen=True):

@@ -58,7 +58,7 @@ class Node:
         self.config = config
         self.perception = Perception(node_id, incarnation, config, rng)
         self.squeeze = Squeeze()
-        self.residency = Residency()
+        self.residency = Residency(config.idle_s or NEVER)
         self.slots = [Slot(self.perception, 0, config)]
         self._workload_meters: dict[str, WorkloadMeter] = {}
         """An installed model's workload is remembered while it is closed."""

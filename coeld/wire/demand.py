@@ -112,6 +112,14 @@ class Want(NamedTuple):
     """This Lamport clock orders wants: the lowest first if QUEUED, otherwise the highest."""
 
 
+class Unload(NamedTuple):
+    """Asks every device to stop wanting a model until the next request for it."""
+
+    name: ModelName
+    number: Counter
+    """The sender counts its unloads, so that each device follows each only once."""
+
+
 class InstallState(IntEnum):
     """States how far a device is with a model that its `model.install` names."""
 
@@ -147,4 +155,5 @@ class Alias(NamedTuple):
 
 
 Installs = Annotated[tuple[Install, ...], Meta(max_length=MODELS_MAX)]
+Unloads = Annotated[tuple[Unload, ...], Meta(max_length=MODELS_MAX)]
 Aliases = tuple[Alias, ...]

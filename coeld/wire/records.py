@@ -41,6 +41,7 @@ from coeld.wire.demand import (
     Model,
     ModelName,
     ModelNames,
+    Unloads,
     Want,
 )
 from coeld.wire.demand import VERSION_MAX as VERSION_MAX
@@ -329,6 +330,8 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     api_host: Host = ""
     api_port: Port = 0
     """Clients reach its HTTP API at this address and port."""
+    unloads: Unloads = ()
+    """The owner has just asked this device to unload these models everywhere."""
     disk_full: bool = False
     """Less than its `device.disk_free_mb` is free."""
 
@@ -347,7 +350,7 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
 
     def demand(self) -> tuple[object, ...]:
         """Return the values that decide which models are open."""
-        models = self.installed, self.wants, self.in_use
+        models = self.installed, self.wants, self.in_use, self.unloads
         return models, self.memory_budget_bytes, self.requantize_off
 
     @cached_property

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from coeld.ids import Lot, ModelHash
-from coeld.sizing.facts import ModelDemand
+from coeld.sizing.facts import ModelDemand, NodeConfig
 from coeld.sizing.lot_sets import LotForm
 from coeld.swarm import events
 from coeld.swarm.sim.device import SimDevice, Spec
@@ -51,8 +51,11 @@ class Request:
 class DemandWorld(World):
     """The first device has all models installed, and the first model is its default."""
 
-    def __init__(self, seed: int, budgets_mb: Sequence[int], *models: ModelDemand) -> None:
-        super().__init__(seed, [Spec(mb * 1_000_000) for mb in budgets_mb])
+    def __init__(
+        self, seed: int, budgets_mb: Sequence[int], *models: ModelDemand, idle_s: float = 0.0
+    ) -> None:
+        specs = [Spec(mb * 1_000_000) for mb in budgets_mb]
+        super().__init__(seed, specs, config=NodeConfig(idle_s=idle_s))
         self.introductions = len(budgets_mb) - 1
         self.demands = {demand.name: demand for demand in models}
         self.held: dict[str, dict[int, Held]] = {id: {} for id in self.devices}

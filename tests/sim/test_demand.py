@@ -162,6 +162,47 @@ def test_the_default_model_closes_when_it_is_unloaded_and_returns_with_a_request
     assert world.open_models() == {"a"}
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_one_order_unloads_a_model_everywhere_after_its_answers(seed: int) -> None:
+    world = DemandWorld(seed, [3000] * 3, A, B)
+    world.network.loss = 0.1
+    world.ask("b", at=1, keep_alive_s=math.inf)
+    running = world.ask("a", at=1, answer_s=30)
+    world.run(15)
+    for name in "ab":
+        world.feed(world.all[2], UnloadRequested(name, default_too=True, everywhere=True))
+    world.run(5)
+    assert world.open_models() == {"a"}, f"{seed=}"
+    world.run(15)
+    assert (running.done, world.open_models()) == (True, set()), f"{seed=}"
+    assert not world.all[2].node.perception.me.unloads
+
+
+def test_a_request_right_after_an_order_to_unload_opens_the_model_for_good() -> None:
+    world = DemandWorld(1, ALL_FIT, A)
+    world.feed(world.all[1], UnloadRequested("a", default_too=True, everywhere=True))
+    world.run(2)
+    assert world.open_models() == set()
+    request = world.ask("a")
+    world.run(WARM_S + 30)
+    assert (request.done, world.open_models()) == (True, {"a"})
+
+
+def test_the_idle_time_closes_any_model_but_none_that_is_used_somewhere() -> None:
+    world = DemandWorld(1, ALL_FIT, A, B, idle_s=60)
+    world.ask("b", keep_alive_s=math.inf)
+    world.ask("a", at=1, answer_s=100)
+    world.run(50)
+    assert world.open_models() == {"a", "b"}
+    world.run(100)
+    assert world.open_models() == {"a"}
+    world.run(15)
+    assert world.open_models() == set()
+    request = world.ask("a", at=1)
+    world.run(30)
+    assert (request.done, world.open_models()) == (True, {"a"})
+
+
 def test_a_model_that_cannot_fit_is_refused_and_closes_nothing() -> None:
     world = DemandWorld(1, ONE_FITS, A, HUGE)
     request = world.ask("huge", at=1)

@@ -9,6 +9,9 @@ Requests for a model that is not open take a ticket, and models are opened in th
 are already waiting when a model has loaded, it keeps its place for a turn of several times its load
 time, so that competing clients spend most of the time on answers and not on switching.
 No request begins while its model changes to a new version (coeld.swarm.update.release).
+
+A device stops wanting a model, even its default, when the owner unloads it at any device, or after
+the idle time. The next request opens it again.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -32,6 +35,7 @@ from coeld.swarm.events import (
 )
 from coeld.swarm.update.conflicts import served_models
 from coeld.swarm.update.deletions import is_deleted
+from coeld.swarm.update.unloading import UnloadOrders
 from coeld.wire.copying import updated
 from coeld.wire.demand import (
     COUNTER_MAX,
@@ -158,7 +162,10 @@ class Resident:
 class Residency:
     """Decides for this device. After `step`, `advertised` updates its record."""
 
-    def __init__(self) -> None:
+    def __init__(self, idle_s: float = NEVER) -> None:
+        """No model is wanted for longer than `idle_s` without a request."""
+        self._idle_s = idle_s
+        self._orders = UnloadOrders()
         self.store: StoreListed | None = None
         self.models: Models = {}
         """This holds the newest version of each model that a device has and is not to delete."""
@@ -189,15 +196,18 @@ class Residency:
                 if keep_alive_s is not None or not use.keep_alive_s:
                     use.keep_alive_s = keep_alive_s
                 self._unload(name, keep_alive_s == 0)
+                self._orders.withdraw(name)
             case RequestEnded(request, name) if name in self.uses:
                 use = self.uses[name]
                 use.waiting = [other for other in use.waiting if other != request]
                 use.running.discard(request)
                 use.used_at = now
-            case UnloadRequested(name, default_too):
+            case UnloadRequested(name, default_too, everywhere):
                 self.uses.get(name, Use()).release()
                 if default_too:
                     self._unload(name, True)
+                if everywhere:
+                    self._orders.give(name, now)
             case SharedTableChanged():
                 self.table = event
 
@@ -217,6 +227,9 @@ class Residency:
         version, and begin no requests."""
         others = records[1:]
         self.models = self._models(records)
+        idle = [name for name, at in self._idle_at().items() if now >= at]
+        for name in (*self._orders.step(others, now), *idle):
+            self.take(UnloadRequested(name, default_too=True), now)
         theirs = [want for record in others for want in record.wants]
         budgets = [record.memory_budget_bytes for record in records]
         effects = self._refuse(records)
@@ -239,6 +252,10 @@ class Residency:
     def is_idle(self, name: str | None) -> bool:
         use = self.uses.get(name or "", Use())
         return self.store is not None and not (use.waiting or use.running)
+
+    def idle_in_s(self, name: str, now: float) -> float:
+        """Return the rest of a model's idle time, which begins when its requests end."""
+        return self._idle_at().get(name, now + self._idle_s) - now
 
     def shares(self, budget_bytes: int) -> dict[int, int]:
         """Divide this device's budget by slot. The result is empty if one model has it all."""
@@ -351,6 +368,14 @@ class Residency:
 
     # Demand
 
+    def _idle_at(self) -> dict[str, float]:
+        """Return when each loaded model without requests reaches the idle time."""
+        return {
+            name: max(self.uses.get(name, Use()).used_at, each.since + each.load_s) + self._idle_s
+            for name, each in self.residents.items()
+            if each.load_s and self.is_idle(name)
+        }
+
     def _wants(self, theirs: Sequence[Want], now: float) -> list[Want]:
         assert self.store is not None
         contested, found = bool(self._queued(theirs)), []
@@ -412,6 +437,7 @@ class Residency:
         self.uses = {want.name: self.uses[want.name] for want in wants if want.name in self.uses}
         timers = [use.warm_until for use in self.uses.values()]
         timers += [self._turn_ends(name) for name, use in self.uses.items() if use.queued]
+        timers += [*self._idle_at().values(), self._orders.due]
         self.due = min((at for at in timers if at > now), default=NEVER)
         self._advertised_wants = tuple(wants)
 
@@ -424,6 +450,7 @@ class Residency:
             in_use=tuple(self._in_use()),
             installed=tuple(self._listed()[:MODELS_MAX]),
             installs=self._installs,
+            unloads=self._orders.advertised,
             table_digest=self.table.digest,
         )
 
