@@ -170,28 +170,16 @@ class RequestQueue:
         waiter.outcome = outcome
         waiter.decided.set()
 
-    async def keep(self, model: Installed, keep_alive_s: float | None) -> None:
+    async def keep(self, model: Installed, keep_alive_s: float | None, by_owner: bool) -> None:
         """Open a model for that long, or with 0 let it close. Raises CoeldError."""
         if model.dimensions:
             order = EncoderRequest(model.name, [], keep_alive_s=keep_alive_s)
             await self._models.embeddings.embed(model, order)
         elif keep_alive_s == 0:
-            self._unload(model.name)
+            await self._models.unload(model.name, by_owner)
         else:
             async with self.using(model.name, keep_alive_s):
                 pass
-
-    def _unload(self, name: str) -> None:
-        """Raises BadRequest if it is the default, and other devices keep it open."""
-        self._emit(UnloadRequested(name, default_too=True))
-        others = self._node.perception.present()[1:]
-        devices = [r.name or r.origin for r in others if any(w.name == name for w in r.wants)]
-        if devices and name == self._models.default and self._models.state(name) != "closed":
-            raise BadRequest(
-                f"{name} stays open, because other devices use it or have it as their default. "
-                f"Unload it there, too: {', '.join(devices)}.",
-                "keep_alive",
-            )
 
     @contextlib.contextmanager
     def _followed(self, progress: RequestProgress) -> Iterator[None]:

@@ -15,11 +15,15 @@ def coeld(*words: object) -> None:
 
 
 @contextlib.contextmanager
-def swarm_of(folder: Path, stores: Sequence[Path], **sections: dict[str, Any]) -> Iterator[list]:
-    """A device for each store. `sections` go into every agent.toml."""
+def swarm_of(
+    folder: Path, stores: Sequence[Path], port: int = 0, **sections: dict[str, Any]
+) -> Iterator[list]:
+    """A device for each store. `sections` go into every agent.toml. With a `port`, the first also
+    has its API there."""
+    first = {"api": {"tcp_port": port}} if port else {}
     common = {"engine": {"threads": 1}, "network": {"host": "localhost", "mqtt_port": 0}}
     devices = [
-        Daemon(folder / f"d{number}", store, **common | sections)
+        Daemon(folder / f"d{number}", store, **common | sections | ({} if number else first))
         for number, store in enumerate(stores)
     ]
     try:

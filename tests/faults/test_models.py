@@ -7,17 +7,20 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack
-from http.client import HTTPResponse
+from contextlib import AbstractContextManager, ExitStack, closing
+from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
+from coeld.agent.verdict import UNLOADED
 from coeld.store.store import Store
 from coeld.wire.demand import SLOTS_MAX
-from lab.daemons.agents import DAEMON, running, serving
+from coeld.wire.workload import DEFAULT_WORKLOAD
+from lab.daemons.agents import DAEMON, Daemon, running, serving
+from lab.daemons.driver import free_ports
 from lab.daemons.several_models import coeld, states, streaming, swarm_of
 from lab.models.importing import import_file, linked
 from lab.models.tiny_encoders import GOLDEN, TEXTS, write_encoder, write_reranker
@@ -27,6 +30,14 @@ from tests.fakes.fake_model import install
 
 pytestmark = pytest.mark.swarm
 ASKED = {"prompt": "One two three", "temperature": 0, "max_tokens": 12}
+(PORT,) = free_ports(1)
+SHORT_PERIODS = """
+import sys
+from coeld.swarm.perception import workload
+from coeld.ui.cli import main
+workload.PERIOD_S = 0.1
+sys.exit(main(sys.argv[1:]))
+"""
 
 
 def complete(device: Device, model: str | None) -> str:
@@ -45,7 +56,7 @@ def pair(tmp_path_factory, tiny_store: Store, tiny_next_gguf: Path) -> Iterator[
     """The first has "tiny"; the second has "other" and the embedding model "mpnet"."""
     folder = tmp_path_factory.mktemp("pair")
     first, second = linked(tiny_store, folder / "s0"), Store(folder / "s1")
-    with swarm_of(folder, [first.root, second.root], memory={"budget_mb": 100}) as devices:
+    with swarm_of(folder, [first.root, second.root], PORT, memory={"budget_mb": 100}) as devices:
         devices[1].wait(serving)
         import_file(second, tiny_next_gguf, "other")
         coeld("model", "add", write_encoder(folder / "mpnet", "mpnet"), "--store", second.root)
@@ -178,12 +189,17 @@ def test_wrong_models_are_refused_with_the_right_ones(pair: list[Device]) -> Non
 
 
 def test_the_default_model_is_unloaded_until_the_next_request(pair: list[Device]) -> None:
-    def unload(device: Device) -> tuple[int, Any]:
-        return device.request("POST", "/api/generate", {"model": "tiny", "keep_alive": 0})
+    body = {"model": "tiny", "keep_alive": 0}
+    guest = pair[0].request("POST", "/keys", {"add": "guest"})[1]["key"]
+    with closing(HTTPConnection("127.0.0.1", PORT, timeout=120)) as connection:
+        headers = {"Authorization": f"Bearer {guest}"}
+        connection.request("POST", "/api/generate", json.dumps(body), headers)
+        refusal = connection.getresponse()
+        assert (refusal.status, b"as their default: d1" in refusal.read()) == (400, True)
+    assert pair[0].request("POST", "/keys", {"remove": "guest"})[0] == 200
 
-    status, refusal = unload(pair[0])
-    assert (status, "Unload it there, too: d1" in refusal["error"]) == (400, True)
-    pair[1].wait(lambda _: unload(pair[1])[1].get("done_reason") == "unload")
+    status, reply = pair[0].request("POST", "/api/generate", body)
+    assert (status, reply["done_reason"]) == (200, "unload")
     for device in pair:
         status = device.wait(lambda status: states(status)["tiny"] == "closed")
         assert "engine" not in [check["name"] for check in status["advice"]]
@@ -309,3 +325,28 @@ def test_coeld_model_rm_waits_for_answers(tmp_path: Path) -> None:
             assert b"waiting for the answers" in removal.stderr.readline()
             assert store.names() == ["tiny"]
         assert (removal.wait(20), store.names()) == (0, [])
+
+
+def test_idle_models_close_and_their_workload_is_remembered(tmp_path, tiny_store: Store) -> None:
+    class Hurried(Daemon):
+        default_command = (sys.executable, "-c", SHORT_PERIODS, "up", "--config")
+
+    store = linked(tiny_store, tmp_path / "store")
+    coeld("model", "add", write_encoder(tmp_path / "mpnet", "mpnet"), "--store", store.root)
+    device = Hurried(tmp_path / "d", store.root, memory={"budget_mb": 100}, model={"idle_s": 0.5})
+    device.start()
+    try:
+        device.wait(lambda status: status["engine"]["trouble"] == UNLOADED)
+        body = {"model": "mpnet", "input": "plums", "keep_alive": -1}
+        assert device.request("POST", "/api/embed", body)[0] == 200
+        for _ in range(30):
+            complete(device, None)
+            workload = device.status()["node"]["routes"]["workload"]
+            if workload and workload["answer_tokens"] < DEFAULT_WORKLOAD.answer_tokens:
+                break
+            device.wait(lambda status: states(status)["tiny"] == "closed")
+        else:
+            pytest.fail(f"short answers have not shown in the workload: {workload}")
+        device.wait(lambda status: {*states(status).values()} == {"closed"})
+    finally:
+        device.kill()

@@ -26,7 +26,7 @@ from coeld.agent.api.exchange import Exchange
 from coeld.agent.api.openai.attachments import ATTACHMENTS_MAX
 from coeld.agent.api.openai.request import ParsedBody
 from coeld.agent.api.server.body_budget import ReserveAnswer, cost_bytes, for_answer, reserve
-from coeld.agent.api.server.gate import TENANT
+from coeld.agent.api.server.gate import RESTRICTED, TENANT
 from coeld.agent.api.streaming import STREAMED, KeepAliveResponse
 from coeld.agent.models import Models
 from coeld.agent.request_queue import RequestQueue
@@ -54,6 +54,8 @@ class RequestContext(NamedTuple):
     tenant: int
     """This is `GenerationRequest.tenant`."""
     reserve_answer: ReserveAnswer
+    may_manage: bool = False
+    """It may install, remove and unload models for the whole swarm."""
 
 
 Work = Coroutine[Any, Any, Response]
@@ -109,7 +111,7 @@ class Answering:
         exchange.begin(secrets.token_hex(12), time.time(), model.name)
         self.counters["requests"] += 1
         if not asked.asks:
-            await self._queue.keep(model, exchange.keep_alive_s)
+            await self._queue.keep(model, exchange.keep_alive_s, context.may_manage)
             self.counters["completed"] += 1
             return JSONResponse(exchange.whole())
         events = self._queue.generate(model.name, asks, exchange.keep_alive_s)
@@ -149,7 +151,8 @@ class Answering:
 
 
 def _context_of(request: Request) -> RequestContext:
-    return RequestContext(request.scope.get(TENANT, 0), for_answer(request.scope))
+    scope = request.scope
+    return RequestContext(scope.get(TENANT, 0), for_answer(scope), RESTRICTED not in scope)
 
 
 async def _limited(events: Answers, size: AnswerSize, reserve_answer: ReserveAnswer) -> Answers:

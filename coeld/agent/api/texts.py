@@ -120,7 +120,7 @@ class Texts:
         params = read(body, EmbedBody)
         if not (params.input or params.prompt):  # as in Ollama, this opens or closes the model
             model = await self._models.find_for("embedding", params.model)
-            await self._queue.keep(model, keep_alive_s(params.keep_alive))
+            await self._queue.keep(model, keep_alive_s(params.keep_alive), context.may_manage)
             key = "embeddings" if params.prompt is None else "embedding"
             return JSONResponse({"model": params.model or model.name, key: []})
         model, found = await self._embed(params, context)
