@@ -159,13 +159,14 @@ def swarm_in_lab(
     machines: Sequence[Machine] = (),
     dilation: float = 0,
     key: SwarmKey | None = None,
+    kind: type[LabDevice] = LabDevice,
     **sections: str,
 ) -> Iterator[list[LabDevice]]:
     """Devices device-1, device-2, ... started in a lab of their own. `machines`, one for each, and
     `dilation`: see Lab. `mosquitto`: round a broker on a device of its own instead of their own;
-    `key`: that they have: they are an encrypted swarm."""
+    `key`: that they have: they are an encrypted swarm; `kind`: the devices' class."""
     numbers = range(1, len(budgets_mb) + 1)
-    devices = [LabDevice(n, folder / f"d{n}", model=model) for n in numbers]
+    devices = [kind(n, folder / f"d{n}", model=model) for n in numbers]
     names = [device.name for device in devices] + [BROKER] * mosquitto
     machines = [*machines, Machine()] if machines and mosquitto else machines
     with Lab(names, PROFILES[profile], machines=machines, dilation=dilation) as lab:
