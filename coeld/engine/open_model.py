@@ -220,6 +220,7 @@ class OpenModel:
             self.offloader.pool.discard(lots)
         if form is LotForm.COLD:
             self.experts.offload(lots)
+            self.offloader.rebalance()  # their holder may be late already
 
     def drop(self, lots: Collection[Lot]) -> None:
         """Free these lots. A stage that still uses them is refused at its next pass."""

@@ -81,6 +81,8 @@ class Offloader:
         """This is true while the experts exceed the memory."""
 
         self._mover: threading.Thread | None = None
+        self._rebalanced = False
+        """Something may have changed that the background thread has not seen."""
         self._mover_lock = threading.Lock()
         self._closed = threading.Event()
 
@@ -118,6 +120,7 @@ class Offloader:
         self.pool.trim(empty=not self._experts.held.offloaded and not self._pages_cold_lots)
         with self._mover_lock:
             has_work = self.offloading or self._experts.held.offloaded or self._at_risk
+            self._rebalanced = True
             if self._mover is None and has_work:
                 self._mover = threading.Thread(target=self._move, name="offload.move", daemon=True)
                 self._mover.start()
@@ -206,7 +209,7 @@ class Offloader:
 
     def _move(self) -> None:
         try:
-            while not self._closed.is_set() and self._step():
+            while not self._closed.is_set() and (self._step() or not self._try_to_rest()):
                 pass
         except LotsDamaged as exc:
             self._experts.drop(exc.lots)
@@ -215,7 +218,16 @@ class Offloader:
             pass  # passes read what they need, and report a disk that fails
         finally:
             with self._mover_lock:
+                if self._mover is threading.current_thread():
+                    self._mover = None
+
+    def _try_to_rest(self) -> bool:
+        """Give up the thread's place, unless `rebalance` was called since the last attempt."""
+        with self._mover_lock:
+            rebalanced, self._rebalanced = self._rebalanced, False
+            if not rebalanced:
                 self._mover = None
+            return not rebalanced
 
     def _step(self) -> bool:
         """Move some experts, and return whether there is more to do."""

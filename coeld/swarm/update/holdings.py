@@ -52,7 +52,9 @@ class Wish(NamedTuple):
     settled: bool = False
     """The model is served, and no other layout is being prepared."""
     cache_bytes: int = 0
-    """Standby lots leave so much of the room to the KV cache, and to reading ahead."""
+    """Standby lots leave so much of the room to the KV cache."""
+    pool_bytes: int = 0
+    """Resident standby lots leave so much for reading ahead, which may be the KV cache's room."""
 
 
 class Goal(NamedTuple):
@@ -226,7 +228,8 @@ class Holdings:
         wish = wish._replace(room_bytes=wish.room_bytes - wish.cache_bytes)
         if wish.servable_bytes and size(warm | wish.standby) > wish.room_bytes:
             cold = self._cold_standby(wish, warm, wish.room_bytes - size(warm))
-            left = wish.room_bytes - size(warm) - self._carried(cold) - self._demand.pool_bytes_min
+            pool_bytes = max(self._demand.pool_bytes_min, wish.pool_bytes - wish.cache_bytes)
+            left = wish.room_bytes - size(warm) - self._carried(cold) - pool_bytes
             warm |= self._fitting(cold, left, lambda lots: size(lots) - self._carried(lots))
         else:
             for lots in wish.at_risk, wish.standby:

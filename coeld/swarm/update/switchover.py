@@ -105,7 +105,6 @@ class Switchover:
         requantized = following.requantized_lots if following else layout.requantized_lots
         roomy = me in layout.holders and room_bytes >= swarm.demand.bytes_of(swarm.demand.all_lots)
         copies_all = me in layout.replicas or (roomy and not layout.requantized)
-        cache_bytes = dict(layout.cache_bytes).get(me, 0)
         return Wish(
             room_bytes,
             servable_bytes,
@@ -117,7 +116,8 @@ class Switchover:
             standby=swarm.demand.all_lots if copies_all else layout.standby_lots(me),
             urgent=self._has_answered and not complete,
             settled=complete and following is None,
-            cache_bytes=max(cache_bytes, reserved_bytes(swarm, layout) if offloads else 0),
+            cache_bytes=dict(layout.cache_bytes).get(me, 0),
+            pool_bytes=reserved_bytes(swarm, layout) if offloads else 0,
         )
 
     def _use(self, swarm: Swarm, layout: Layout) -> None:

@@ -88,3 +88,12 @@ def test_a_standby_reads_the_cold_lots_of_a_late_holder_ahead(device, expected) 
     assert asked.answer() == expected
     assert (offloader.meter.total.misses, asked.calls()) == (0, {})
     assert offloader.meter.total.hits
+
+
+def test_lots_that_become_cold_while_their_holder_is_late_are_read_too(device) -> None:
+    asked, other = device(A, lots=LOW), device(B, lots=HIGH)
+    routes = table([asked, other])
+    layout = replace(routes.layout, standby=((), (routes.layout.primary[1]._replace(device=A),)))
+    asked.follow(replace(routes, layout=layout, late=frozenset([B])))
+    asked.model.load(HIGH, LotForm.COLD)
+    assert becomes(lambda: asked.model.offloader.pool.present.sum() >= len(HIGH))
