@@ -223,10 +223,7 @@ def slow_disk(folder: Path, model: str) -> Iterator[Row]:
         members = bench.asker.status()["node"]["members"]
         aim_s = NOTICING_S + DISK_PASSES * max(member["takeover_s"] for member in members)
         fault = "rank cut off from all for 10 s"
-        row = bench.disaster(fault, "disk", "isolate", last_rank(bench).name, aim_s=aim_s)
-        rest_s = row.transcript.ended_s - row.fault_s
-        print(f"| the rest of that answer took {rest_s:.1f} s |", flush=True)
-        yield row
+        yield bench.disaster(fault, "disk", "isolate", last_rank(bench).name, aim_s=aim_s)
 
 
 def partition(folder: Path, model: str) -> Iterator[Row]:
