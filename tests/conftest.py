@@ -1,5 +1,6 @@
 """Shared fixtures: a tiny imported model for every test, the real one where it is installed."""
 
+import logging
 import os
 import signal
 from collections.abc import Iterator
@@ -21,6 +22,9 @@ GRANITE = "granite-3.1-1b-a400m"
 
 # A shell that starts tests in the background has them ignore it, and so all that they start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# asyncio's debug mode warns of callbacks by wall time, so a busy machine would add to any caplog.
+logging.getLogger("asyncio").addFilter(lambda record: not str(record.msg).startswith("Executing "))
 
 if "COELD_STORE" not in os.environ:  # as in scripts/test, and never the user's own store
     os.environ["COELD_STORE"] = str(Path(__file__).parents[1] / ".demo" / "store")
