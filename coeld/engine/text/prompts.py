@@ -129,30 +129,56 @@ def _fresh(
     if messages is None:
         prompt = _fill_in_the_middle(text, ask) if ask.suffix else ask.prompt
         return Prompt(text.prompt_tokens(prompt, context, "prompt"))
-    question = max((at for at, one in enumerate(messages) if one.role == "user"), default=0)
-
-    def starting_at(cut: int) -> Prompt:
-        kept = tuple(
-            one
-            for at, one in enumerate(messages)
-            if at >= cut or at == question or one.role == "system"
-        )
-        source = prompt_of(text, replace(ask, messages=kept))
-        tokens = text.tokens(expanded(source, files) if files else source, context.counted)
-        return Prompt(tokens, source, len(messages) - len(kept))
-
-    whole = starting_at(0)
+    whole = _starting_at(text, ask, files, context, 0)
     if not ask.truncate or len(whole.tokens) <= budget:
         return whole
+    if ask.continue_final and messages[1:] and messages[-1].role == "assistant":
+        # An interrupted answer keeps the prompt that it began with, as long as both fit.
+        first = replace(ask, messages=messages[:-1], continue_final=False)
+        fits = len(_starting_at(text, first, files, context, 0).tokens) <= budget
+        cut = 0 if fits else _cut(text, first, files, context, budget)
+        resumed = _starting_at(text, ask, files, context, cut)
+        if len(resumed.tokens) < context.at_most(ask.context_tokens).tokens:
+            return resumed
+    return _starting_at(text, ask, files, context, _cut(text, ask, files, context, budget))
+
+
+def _question(messages: Sequence[Message]) -> int:
+    return max((at for at, one in enumerate(messages) if one.role == "user"), default=0)
+
+
+def _starting_at(
+    text: ModelText, ask: GenerationRequest, files: Files, context: Context, cut: int
+) -> Prompt:
+    """Drop the messages before `cut`, except for system messages and the last question."""
+    messages = ask.messages or ()
+    question = _question(messages)
+    kept = tuple(
+        one
+        for at, one in enumerate(messages)
+        if at >= cut or at == question or one.role == "system"
+    )
+    source = prompt_of(text, replace(ask, messages=kept))
+    tokens = text.tokens(expanded(source, files) if files else source, context.counted)
+    return Prompt(tokens, source, len(messages) - len(kept))
+
+
+def _cut(
+    text: ModelText, ask: GenerationRequest, files: Files, context: Context, budget: int
+) -> int:
+    """Return where a conversation that exceeds the budget is to start."""
+    messages = ask.messages or ()
+    question = _question(messages)
     step_bytes = max(1, context.at_most(ask.context_tokens).tokens // 2)
     cuts = list(_cuts(messages, question, 1 if ask.truncate_ahead else step_bytes))
     previous_turn = max((cut for cut in cuts if cut < question), default=0)
 
     def fits(cut: int) -> bool:
         ahead = ask.truncate_ahead and cut < previous_turn  # that turn stays if it fits at all
-        return len(starting_at(cut).tokens) <= (budget // 2 if ahead else budget)
+        tokens = _starting_at(text, ask, files, context, cut).tokens
+        return len(tokens) <= (budget // 2 if ahead else budget)
 
-    return starting_at(cuts[bisect_left(cuts[:-1], True, key=fits)])
+    return cuts[bisect_left(cuts[:-1], True, key=fits)]
 
 
 def _fill_in_the_middle(text: ModelText, ask: GenerationRequest) -> str:

@@ -251,6 +251,22 @@ def test_truncating_ahead_leaves_room_for_answers_and_keeps_the_prefix_for_turns
     assert prompt.dropped_messages == len(messages)
 
 
+@pytest.mark.parametrize("turns", [5, 9])
+def test_an_interrupted_answer_keeps_the_prompt_that_it_began_with(family, turns) -> None:
+    text, talk = family("smollm2"), (user("word " * 60), assistant("word " * 60)) * turns
+    ask = GenerationRequest(messages=(*talk, user("On.")), truncate=True, truncate_ahead=True)
+    first = prompt_for(text, ask, SMALL)
+    assert bool(first.dropped_messages) == (turns == 9)
+
+    def continued(words: int):
+        messages = (*ask.messages, assistant("word " * words))
+        return prompt_for(text, replace(ask, messages=messages, continue_final=True), SMALL)
+
+    assert continued(250).tokens[: len(first.tokens)] == first.tokens
+    assert continued(250).dropped_messages == first.dropped_messages
+    assert continued(800).dropped_messages > first.dropped_messages, "both do not fit"
+
+
 def test_a_clients_own_limit_drops_old_turns_or_refuses_and_may_end_the_answer(family) -> None:
     text, talk = (
         family("smollm2"),
