@@ -11,6 +11,7 @@ from coeld import __version__
 from coeld.agent.bus.mqtt import ControlBus
 from coeld.agent.device import LocalDevice
 from coeld.agent.engine_client import EngineClient
+from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.installer import Installer
 from coeld.agent.joining.endpoint import Endpoint, PlainEndpoint
 from coeld.agent.joining.membership import Membership
@@ -89,11 +90,14 @@ class Parts:
         self.table_route = self.members.replicate(me, self.reach.peer)
         self.models = Models(self.engine, self.node, self.weights, config, replica, self.deliver)
         self.repair = SelfRepair(device.where, config, self.models.replication, self.deliver)
+        self.forwarder = Forwarder(self.node, config.engine, self.reach.peer, self.reach.doubt)
+        self.engine.on_recall = self.forwarder.members.share_recall
         self.queue = RequestQueue(
             self.models,
             self.engine,
             self.node,
             self.weights,
+            self.forwarder,
             config.engine.patience_s,
             self.deliver,
             device.restart.is_set,

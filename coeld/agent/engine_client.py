@@ -93,6 +93,8 @@ class EngineClient:
         self.restarts = 0
         self.on_peer_silent: Callable[[NodeId], None] = lambda _node: None
         """This is called when another device does not answer the engine."""
+        self.on_recall: Callable[[events.ShareRecall], None] = lambda _event: None
+        self._signs_of_life = 0
         self._paths: Mapping[NodeId, ChosenPath | None] = {}
         self._bandwidths: Mapping[NodeId, int] = {}
 
@@ -123,6 +125,15 @@ class EngineClient:
             self._send(GetStats(slot))
             await wait_at_most(self._stats_changed, STATS_S)
         return self._stats
+
+    def probe(self) -> int:
+        """Ping the engine, and return a number that grows as long as it sends events or is in a
+        pause that it has announced."""
+        if asyncio.get_running_loop().time() < self._pauses_until_s:
+            self._signs_of_life += 1
+        else:
+            self._send(Ping())
+        return self._signs_of_life
 
     async def idle_s(self) -> float:
         """Return the time since the last forward pass, for any device, or 0 during one."""
@@ -249,6 +260,7 @@ class EngineClient:
 
     def _handle(self, event: events.EngineEvent) -> None:
         """Raises FrameError."""
+        self._signs_of_life += 1
         match event:
             case events.RequestOutput():
                 self.embeddings.requests.deliver(event)
@@ -266,6 +278,8 @@ class EngineClient:
                 self._set_kernels(kernels)
             case events.PeerSilent(node):
                 self.on_peer_silent(node)
+            case events.ShareRecall():
+                self.on_recall(event)
             case events.PeerCallFailed(node):
                 self._emit(CallFailed(node))
             case events.EngineReady() | events.StartFailed():

@@ -1,7 +1,8 @@
-"""Sends HTTP/1.1 requests to other devices: for weights, embeddings and new keys.
+"""Sends HTTP/1.1 requests to other devices: for weights, answers, embeddings and new keys.
 
 h11 writes and parses the headers. A response body must have a Content-Length, and is decrypted
-straight into a reused buffer: a general client copies every byte several times.
+straight into a reused buffer: a general client copies every byte several times. Only a
+streamed response has no length, and h11 parses all of it.
 """
 
 import asyncio
@@ -91,6 +92,12 @@ class _Stream(asyncio.BufferedProtocol):
         self._start = min(count, self._end)
         return self._buffer[: self._start]
 
+    async def read_some(self) -> bytes:
+        """Return what has arrived, once anything has. It may be cancelled. Raises OSError."""
+        await self._fill(1, None)
+        self._start = self._end
+        return bytes(self._buffer[: self._end])
+
     async def read_headers(self) -> bytes:
         """Raises OSError, FetchFailed."""
         data = b""
@@ -133,6 +140,7 @@ class HttpConnection:
         self._address: Address | None = None
         self._left: int | None = None
         """Counts the unread bytes of the response's body. At 0 the connection can be reused."""
+        self._parser = h11.Connection(h11.CLIENT)
 
     async def request(
         self, target: str, size_max: int, start: int = 0, body: bytes | None = None
@@ -159,6 +167,30 @@ class HttpConnection:
         piece = await self._stream.read(min(count, self._left, BUFFER_BYTES))
         self._left -= len(piece)
         return piece
+
+    async def stream(self, target: str, body: bytes) -> None:
+        """PUT a `body`, and wait until the response begins. Then call `next_bytes`."""
+        try:
+            response = await self._exchange(target, 0, body)
+        except h11.ProtocolError as exc:
+            raise FetchFailed("it does not speak HTTP") from exc
+        if response.status_code != 200:
+            raise FetchFailed(f"it answers HTTP {response.status_code}")
+
+    async def next_bytes(self) -> bytes:
+        """Return the next piece of a streamed response, or none at its end. It has no time limit,
+        and may be cancelled and called again."""
+        assert self._stream is not None
+        try:
+            while (event := self._parser.next_event()) is h11.NEED_DATA:
+                self._parser.receive_data(await self._stream.read_some())
+        except h11.ProtocolError as exc:
+            raise FetchFailed("it does not speak HTTP") from exc
+        return bytes(event.data) if isinstance(event, h11.Data) else b""
+
+    @property
+    def is_on_old_path(self) -> bool:
+        return self._peer.locate is not None and self._peer.locate() not in (None, self._address)
 
     def close(self) -> None:
         if self._stream:
@@ -205,7 +237,7 @@ class HttpConnection:
     async def _send(self, request: h11.Request, body: bytes | None) -> h11.Response:
         if not (stream := self._stream) or stream.transport.is_closing():
             raise ConnectionError("it closed the connection")
-        parser = h11.Connection(h11.CLIENT)
+        parser = self._parser = h11.Connection(h11.CLIENT)
         stream.transport.write(parser.send(request) + (body or b""))
         async with asyncio.timeout(IDLE_S if body is None else None):
             parser.receive_data(await stream.read_headers())

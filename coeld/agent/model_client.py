@@ -38,6 +38,7 @@ from coeld.swarm.events import (
     SwapRoutes,
     Used,
 )
+from coeld.wire.conversations import RecallEntries
 from coeld.wire.ipc import commands, events
 from coeld.wire.ipc.backend import BackendStatus
 from coeld.wire.ipc.gpu import FAILED_STATES, GpuStatus
@@ -162,6 +163,9 @@ class ModelClient:
                         return "".join(chunks)
                     case other:
                         raise unexpected(other)
+
+    def add_recall(self, entries: RecallEntries) -> None:
+        self._send(commands.AddRecall(self.index, entries))
 
     def reserve(self, request: int) -> None:
         """Keep the open version for an admitted request, until `release`."""

@@ -17,6 +17,7 @@ from typing import Final
 import uvloop
 
 from coeld import __version__
+from coeld.agent.api.coordinating import Coordinating
 from coeld.agent.api.monitoring.home_assistant import PUBLISH_S as HOME_S
 from coeld.agent.api.monitoring.home_assistant import HomeAssistant
 from coeld.agent.api.monitoring.verdict_log import log_verdicts
@@ -101,6 +102,7 @@ class Agent:
             "bus": parts.bus.run(),
             "engine": parts.engine.run(),
             "queue": parts.queue.run(),
+            "forwarding": parts.forwarder.members.run(),
             "api": api_sockets.serve(api.app, [each.dup() for each in sockets]),
             "reach": parts.reach.run(parts.weights.server, parts.bus, parts.engine),
             "links": parts.reach.links.run(parts.engine.idle_s, parts.links_measured),
@@ -206,7 +208,9 @@ def _http_api(parts: Parts, reporter: StatusReporter) -> HttpApi:
         lambda: map(api_url, parts.node.perception.present()),
         local,
     )
-    parts.weights.server.app.router.routes.extend((api.for_devices, parts.table_route))
+    coordinating = Coordinating(parts.forwarder, parts.engine, parts.node)
+    for_devices = api.for_devices, parts.table_route, *coordinating.routes
+    parts.weights.server.app.router.routes.extend(for_devices)
     return api
 
 
@@ -245,7 +249,10 @@ async def _hand_over(parts: Parts) -> None:
                 stats = await parts.engine.stats()
                 serving = stats and (stats.guest_kv_bytes or stats.copying)
                 needed = parts.node.still_needed() or serving
-                if not needed and (device.stop.is_set() or not (stats and stats.requests)):
+                if needed:
+                    continue
+                forwarded = any(request.coordinator for request in parts.queue.status())
+                if device.stop.is_set() or not (forwarded or (stats and stats.requests)):
                     return
 
 

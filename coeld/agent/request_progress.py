@@ -49,7 +49,12 @@ class RequestProgress:
         self._model, self._clock = model, clock
         self._answers_left = answers
         self._began_s = clock()
+        self.coordinator = ""
+        """This names the member that the request is forwarded to, if any."""
         self._reset()
+
+    def assigned(self, coordinator: str) -> None:
+        self.coordinator = coordinator
 
     def _reset(self) -> None:
         self._prompt_tokens = self._generated_tokens = 0
@@ -99,6 +104,7 @@ class RequestProgress:
             processed_tokens=self._prefill.processed_tokens,
             generated_tokens=self._generated_tokens,
             remaining_s=remaining_s,
+            coordinator=self.coordinator or None,
         )
 
     def log_unfinished(self, error: CoeldError | None) -> None:
@@ -131,8 +137,9 @@ class RequestProgress:
         prefill = _speed_text(done.prompt_tokens - done.cached_tokens, done.prefill_s)
         decode = _speed_text(done.completion_tokens - 1, done.decode_s)
         log.info(
-            "%s: answered in %s: %s, %s (%s)",
+            "%s: answered%s in %s: %s, %s (%s)",
             self._model,
+            self.coordinator and f" by {self.coordinator}",
             duration_text(self._clock() - self._began_s),
             f"{done.prompt_tokens:,} prompt tokens ({done.cached_tokens:,} cached){prefill}",
             f"{done.completion_tokens:,} generated{decode}",

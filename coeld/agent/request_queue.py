@@ -3,7 +3,8 @@
 The node decides when a request may begin (coeld.swarm.update.residency). Until then it waits here:
 behind the answers of other models, while its own is fetched and loaded, and while that switches to
 a new version. A request has one deadline, which moves whenever its model makes progress. It also
-gives up when its model cannot be opened. Once admitted, it is answered by one version of the model.
+gives up when its model cannot be opened. Once admitted, it is answered by one version of the model,
+on the member that coeld.agent.forwarding chooses.
 """
 
 import asyncio
@@ -16,6 +17,7 @@ from typing import Final
 
 from coeld.agent.embedding_client import TEXTS_MAX, VALUES_MAX, EncoderRequest
 from coeld.agent.engine_client import EngineClient
+from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.model_client import ModelClient
 from coeld.agent.models import Models
 from coeld.agent.request_progress import EmbeddingProgress, RequestProgress
@@ -89,6 +91,7 @@ class RequestQueue:
         engine: EngineClient,
         node: Node,
         transfers: Transfers,
+        forwarder: Forwarder,
         patience_s: float,
         emit: Callable[[Event], None],
         leaving: Callable[[], bool],
@@ -98,6 +101,7 @@ class RequestQueue:
         self._engine = engine
         self._node = node
         self._transfers = transfers
+        self._forwarder = forwarder
         self._patience_s = patience_s
         self._emit = emit
         self._leaving = leaving
@@ -125,9 +129,12 @@ class RequestQueue:
             while (client := await self._wait(waiter)) is None:
                 yield None
             for count, ask in enumerate(asks, 1):
-                async with contextlib.aclosing(client.generate(ask)) as answer:
+                answer = self._forwarder.generate(client, ask, progress.assigned)
+                async with contextlib.aclosing(answer):
                     async for event in answer:
-                        if count == len(asks):  # a slow reader does not delay a version switch
+                        # A slow reader does not delay a version switch, but a forwarded answer
+                        # needs its version until it ends, in case it continues here.
+                        if count == len(asks) and not progress.coordinator:
                             client.release(waiter.number)
                         progress.take(event)
                         yield event

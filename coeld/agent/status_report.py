@@ -5,6 +5,7 @@ import os
 import platform
 import time
 from collections import defaultdict
+from operator import add
 
 import psutil
 from msgspec import structs
@@ -17,7 +18,7 @@ from coeld.agent.time_left import TimeLeft
 from coeld.agent.verdict import decide
 from coeld.swarm.node_status import token_time
 from coeld.wire.ipc.kernels import KernelTable
-from coeld.wire.ipc.stats import EngineStats
+from coeld.wire.ipc.stats import EngineStats, RequestCounts
 from coeld.wire.status import AgentStatus, DaemonStatus, EngineStatus, LinkStatus, SoftwareVersions
 
 
@@ -32,7 +33,9 @@ class StatusReporter:
         """`node`, `engine` and `weights` describe one model: this one, if it is open."""
         parts, device = self._parts, self._parts.device
         shown = parts.models.client(model) or parts.models.shown
-        stats = await parts.engine.stats(shown.index)
+        if stats := await parts.engine.stats(shown.index):
+            counts = map(structs.astuple, (stats.asked, parts.forwarder.counts))
+            stats = structs.replace(stats, asked=RequestCounts(*map(add, *counts)))
         status = DaemonStatus(
             versions=SoftwareVersions(coeld=__version__, python=platform.python_version()),
             node=parts.node.status(shown.index),

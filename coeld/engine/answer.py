@@ -111,6 +111,9 @@ def request_for(
         make, kl_budget = partial(EchoRequest, score=echo.score), 0.0
     elif ask.kl_budget is not None:
         kl_budget = ask.kl_budget
+    if echo and ask.relayed and ask.relayed.tokens:
+        echo.discard()
+        make = Request
     return make(
         id=sink.id,
         prompt=prompt.tokens,
@@ -123,6 +126,7 @@ def request_for(
         cache_prompt=ask.cache_prompt,
         tenant=ask.tenant,
         images=prompt.images,
+        is_remote=ask.relayed is not None and ask.relayed.is_remote,
     )
 
 
@@ -279,6 +283,10 @@ class OutputProcessor:
         self._requantized_max = 0
         self._reasoning_tokens = 0
         self._generated_tokens = 0
+        self._inherited_tokens = len(ask.relayed.tokens) if ask.relayed else 0
+        self._is_remote = ask.relayed is not None and ask.relayed.is_remote
+        self._unreported: list[int] = []
+        """These tokens belong in the next TokensSent."""
         self._report_due_s = 0.0
         self._sends_each_token = ask.stream or ask.logprobs is not None
         self._unsent: list[OutputPiece] = []
@@ -286,26 +294,39 @@ class OutputProcessor:
     def token(self, token: int) -> bool:
         if self._echo:
             self._echo.flush()
-        self._count_token()
+        self._generated_tokens += 1
+        is_new = self._generated_tokens > self._inherited_tokens
+        if is_new:
+            self._count_token()
         self._requantized_max = max(self._requantized_max, self._host.requantized_experts)
         pieces, stopped = self._stream.push(token)
         if any(piece.kind == "reasoning" for piece in pieces):
             self._reasoning_tokens += 1
+        if not is_new:
+            return stopped
         if self._sampler.likely:
             logprob = convert(self._text.logprob(self._sampler.likely), events.Logprob)
             self._send(events.TextDelta("", (logprob,)))
         self._unsent += pieces
+        if self._is_remote:
+            self._unreported.append(token)
         if self._sends_each_token:
-            self._send_text()
+            self._send_tokens()
         return stopped
 
     def _count_token(self) -> None:
-        self._host.counts.tokens += 1
-        self._generated_tokens += 1
+        if not self._is_remote:
+            self._host.counts.tokens += 1
         if (now_s := time.monotonic()) >= self._report_due_s:
             self._report_due_s = now_s + REPORT_S
             self._send(events.DecodeProgress(self._generated_tokens))
-            self._send_text()
+            self._send_tokens()
+
+    def _send_tokens(self) -> None:
+        self._send_text()
+        if self._unreported:
+            self._send(events.TokensSent(tuple(self._unreported)))
+            self._unreported.clear()
 
     def _send_text(self) -> None:
         pieces, self._unsent = self._unsent, []
@@ -348,7 +369,8 @@ class OutputProcessor:
             repeats=self._sampler.repeats,
             context_limit=self._context.reached(len(request.prompt) + request.generated),
             prompt_tokens=len(request.prompt),
-            cached_tokens=request.stats.reused or 0,
+            cached_tokens=min(request.stats.reused or 0, len(request.prompt)),
+            devices=tuple(sorted(request.devices)),
             completion_tokens=request.generated,
             reasoning_tokens=self._reasoning_tokens,
             prefill_s=round(request.stats.prefill_s, 6),

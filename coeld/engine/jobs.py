@@ -24,9 +24,10 @@ from coeld.engine.replies import Replies, Reply
 from coeld.engine.request import Request
 from coeld.engine.scheduler import WAITING_MAX
 from coeld.engine.text.prompts import prompt_of
-from coeld.engine.text.tokenizer import CHUNK_TOKENS, ModelText, decoded, encoded
+from coeld.engine.text.tokenizer import CHUNK_TOKENS, Context, ModelText, decoded, encoded
 from coeld.engine.vision.images import Files, expanded
-from coeld.errors import BadRequest, CoeldError, NoModel, Overloaded
+from coeld.errors import BadRequest, CoeldError, NoModel, Overloaded, PeerSlow
+from coeld.ids import NodeId
 from coeld.wire.ipc.commands import (
     DetokenizeText,
     EmbedTexts,
@@ -50,6 +51,8 @@ from coeld.wire.ipc.stats import RequestCounts
 from coeld.wire.requests import REPORTED_SAMPLING, Admitted, GenerationRequest
 
 DECODED_CHARS_MAX: Final = 16 << 20
+INHERITED_TOKENS: Final = 32
+"""One step takes over this many tokens of an interrupted answer; each may need a grammar's mask."""
 PAUSE_S_MAX: Final = 60
 """A library may keep all other threads from running for this long, on the slowest devices."""
 
@@ -182,21 +185,35 @@ class JobRunner:
     def _generate(self, model: OpenModel, ask: GenerationRequest, reply: Reply) -> Job:
         files: Files = {}
         if ask.images:
+            if ask.relayed and ask.relayed.is_remote and model.text.images.vision is None:
+                raise NoModel("it lacks the model's vision encoder")
             ask, files = yield from model.text.images.reading(ask)
             self._ready_model()  # the queue may have filled meanwhile
 
+        context, relayed = _context_for(ask, model.context), ask.relayed
+
         def build(ask: GenerationRequest, sink: OutputSink) -> Request:
-            return request_for(ask, files, model.text, model.context, self._kl_budget, sink, self)
+            return request_for(ask, files, model.text, context, self._kl_budget, sink, self)
 
         assert self.turns is not None
+        ask = self.turns.recalled(ask)
         request = self.turns.begin(ask, files, reply, build)
         request.cancelled = reply.cancelled
         if request.kl_budget:
             assert self.pruner is not None
             self.pruner.apply(request)
-        self._count_request(len(request.prompt))
-        sampling = {name: getattr(request.sampler.sampling, name) for name in REPORTED_SAMPLING}
-        reply.send(Admitted(len(request.prompt), sampling))
+        model.text.check(relayed.tokens if relayed else (), "tokens")
+        reply.send(_admitted(ask, request))
+        if relayed is None:
+            self._count_request(len(request.prompt))
+        else:
+            for count, token in enumerate(relayed.tokens, 1):
+                if reason := request.inherit(token, model.demand.vocab):
+                    request.listener.done(request, reason)
+                    return
+                if count % INHERITED_TOKENS == 0:
+                    yield None
+            _avoid(model, relayed.silent)
         model.scheduler.submit(request)
         self._on_generate(model)
 
@@ -231,6 +248,30 @@ class JobRunner:
     def _count_request(self, prompt_tokens: int) -> None:
         self.counts.requests += 1
         self.counts.prompt_tokens += prompt_tokens
+
+
+def _context_for(ask: GenerationRequest, own: Context) -> Context:
+    if ask.relayed is None or ask.relayed.context_tokens == own.tokens:
+        return own
+    advice = "shorten the prompt, or see engine.context_tokens on that device."
+    return Context(ask.relayed.context_tokens, "which the asked device allows", advice)
+
+
+def _admitted(ask: GenerationRequest, request: Request) -> Admitted:
+    sampling = {name: getattr(request.sampler.sampling, name) for name in REPORTED_SAMPLING}
+    if not request.is_remote:
+        return Admitted(len(request.prompt), sampling)
+    spellings = {at: one.spelling for at, one in enumerate(ask.messages or ()) if one.spelling}
+    return Admitted(len(request.prompt), sampling, ask.date_s, spellings)
+
+
+def _avoid(model: OpenModel, silent: Sequence[NodeId]) -> None:
+    """Use the standbys of these devices at once, except for those that have a grace period."""
+    table = model.board.table
+    for node in silent:
+        if table is not None and node not in table.grace_s:
+            model.scheduler.router.failed(PeerSlow("it is silent", node))
+            model.board.nudge()
 
 
 @contextmanager

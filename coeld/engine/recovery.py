@@ -123,7 +123,7 @@ def check_outputs(logits: Rows, hidden: Rows) -> WrongResult | None:
 
 def _out_of_memory(request: Request, error: CacheFull, route: Route) -> FinishReason | CoeldError:
     moved = request.route not in (None, route.stages)
-    if request.generated and not moved:
+    if request.generated and not (moved or request.is_remote):
         return "length"
     who = "A device has left, and the others have" if moved else "A device has"
     return Overloaded(

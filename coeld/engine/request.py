@@ -14,6 +14,7 @@ from coeld.engine.request_stats import RequestStats, Stalls
 from coeld.engine.sampler import Sampler
 from coeld.engine.speculation import DRAFT_GAIN_MIN, grammar_draft, prompt_lookup
 from coeld.errors import CoeldError
+from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand
 from coeld.wire.requests import PromptProgress
 
@@ -74,10 +75,16 @@ class Request:
     images: PromptImages | None = None
     optional: bool = False
     """Nobody waits for it, so it is cancelled when one of its devices has other work."""
+    is_remote: bool = False
+    """Another device has forwarded it, and continues it elsewhere if it fails."""
     cancelled: threading.Event = field(default_factory=threading.Event)
 
     tokens: list[int] = field(default_factory=list)
     """Holds the prompt and what was generated: all that is needed to resume anywhere."""
+    inherited: int = 0
+    """An earlier coordinator has generated this many of them."""
+    devices: set[NodeId] = field(default_factory=set)
+    """It has been opened on these devices."""
     keys: list[int] = field(default_factory=list)
     """Holds each token with the tag under which it was last computed, or is looked up. Requests
     share a tag while the same layers are requantized."""
@@ -228,6 +235,14 @@ class Request:
             self.stats.accepted_tokens += 1
             self.scheduled = self.computed = self.reached = self.computed + 1
         return None
+
+    def inherit(self, token: int, vocab: int) -> FinishReason | None:
+        """Take a token that an earlier coordinator has generated, before it is submitted."""
+        self.sampler.replay(token, vocab)
+        self.inherited += 1
+        reason = self._emit(token)
+        self.keys.clear()  # `begin` computes them
+        return reason
 
     def _emit(self, token: int) -> FinishReason | None:
         if token in self.eos_tokens:

@@ -20,6 +20,8 @@ from coeld.engine.batch import DRAFT_TOKENS_MAX
 SEED_MASK: Final = (1 << 64) - 1
 GREEDY_BELOW: Final = 1e-6
 """Temperatures below are greedy: the next smaller logit would hardly ever be drawn."""
+CERTAIN_LOGIT: Final = 100.0
+"""Among logits of 0, this one stands for a token that the model clearly wants."""
 CANDIDATES: Final = 1024
 """This many of the likeliest tokens are tried first, unless top-k sets a number."""
 BLOCK: Final = 32
@@ -272,13 +274,26 @@ class Sampler:
         token = choose(adjusted, self.sampling, self._generator)
         if self._top_logprobs is not None:
             self.likely = likeliest(logits, token, self._top_logprobs)
+        self._take(token)
+        return token
+
+    def replay(self, token: int, vocab: int) -> None:
+        """Get into the state of a sampler that has chosen this token, without its logits."""
+        if self.rules is not None:  # to mend a tool call, the rules need to see what was wanted
+            logits = np.zeros(vocab, np.float32)
+            logits[token] = CERTAIN_LOGIT
+            self.rules.forbid(logits.copy(), logits)
+        if self.sampling.temperature >= GREEDY_BELOW:
+            self._generator.random()
+        self._take(token)
+
+    def _take(self, token: int) -> None:
         if self._penalizes and token not in self._counts and not (self._seen == token).any():
             self._seen = np.append(self._seen, token)
         self._count(token)
         if self.rules is not None:
             self.complete = self.rules.add(token)
         self.repeats = not self.complete and self._loops(token)
-        return token
 
     def _count(self, token: int) -> None:
         self._counts[token] += 1

@@ -265,9 +265,8 @@ class Scheduler:
                 continue
             share = len(segment.keys) / tokens
             request.stats.count_rows(flight.usage, index)
-            request.stats.account(
-                flight.usage, share, flight.started_s, now_s, request.generated > 0
-            )
+            decoding = request.generated > request.inherited
+            request.stats.account(flight.usage, share, flight.started_s, now_s, decoding)
             request.stats.computed_tokens += len(segment.keys)
             request.computed = segment.position + len(segment.keys) - len(flight.draft)
             prefilled = request.computed > request.reached and not request.generated

@@ -8,12 +8,13 @@ threads.
 import gc
 import queue
 import threading
+import time
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import assert_never
+from typing import Final, assert_never
 
 from coeld.engine.activity import Activity
 from coeld.engine.bench.calibrate import KernelCalibration
@@ -32,11 +33,13 @@ from coeld.engine.model.loader import FAILURES, Loader
 from coeld.engine.open_model import OpenModel
 from coeld.engine.pruning.pruner import Pruner
 from coeld.host.heap import give_memory_back
-from coeld.ids import ModelHash
+from coeld.ids import ModelHash, NodeId
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
+from coeld.wire.conversations import RecallEntries
 from coeld.wire.ipc.backend import BackendStatus
 from coeld.wire.ipc.commands import (
+    AddRecall,
     CloseSlot,
     DropExperts,
     KeepWaiting,
@@ -56,6 +59,7 @@ from coeld.wire.ipc.events import (
     PruningChanged,
     RequestsCounted,
     SendEvent,
+    ShareRecall,
     SlotOpened,
 )
 from coeld.wire.ipc.failure import Failure
@@ -64,6 +68,9 @@ from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.ipc.stats import RequestCounts
 from coeld.wire.pruning import PruningState
 from coeld.wire.routes import RouteTable
+
+SHARE_S: Final = 30.0
+"""A busy device keeps new entries of its recall this long, because sending slows its answers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +112,9 @@ class EngineSlot:
         self._reported_counts = RequestCounts()
         self._reported_gpu = GpuStatus()
         self._reported_backend: BackendStatus | None = None
+        self._informed: set[NodeId] = set()
+        """These members have been sent all that is recalled of conversations."""
+        self._share_by_s = 0.0
         self.loops = {"scheduler": self._run_scheduler, "loader": self._loader.run}
 
     @property
@@ -156,6 +166,8 @@ class EngineSlot:
                 self._loader.jobs.put(partial(self._loader.load, lots, form))
             case DropExperts(lots=lots):
                 self._loader.jobs.put(partial(self._loader.drop, lots))
+            case AddRecall(entries=entries):
+                self._calls.put(partial(self._add_recall, entries))
             case _ if isinstance(command, SlotRequest):
                 self.jobs.submit(command)
             case _:
@@ -171,6 +183,7 @@ class EngineSlot:
             self._loader.jobs.put(self._loader.update_draft_head)
         if table.schedules:
             self._calls.put(self._adopt_schedules)
+        self._calls.put(self._share_recall)
 
     # The scheduler thread
 
@@ -197,6 +210,24 @@ class EngineSlot:
     def _adopt_schedules(self) -> None:
         if self.jobs.pruner and self.model and (table := self.model.board.table):
             self.jobs.pruner.adopt(table.schedules)
+
+    def _add_recall(self, entries: RecallEntries) -> None:
+        if turns := self.jobs.turns:
+            turns.recall.add(entries)
+
+    def _share_recall(self) -> None:
+        """Send new entries to all members with the model, and all entries to new members."""
+        if not (self.model and self.jobs.turns):
+            return
+        recall, table = self.jobs.turns.recall, self.model.board.table
+        members = table.addresses.keys() - {self._options.node} if table else set()
+        for nodes, entries in (
+            (members & self._informed, recall.take_news()),
+            (members - self._informed, recall.entries()),
+        ):
+            if nodes and entries:
+                self._send(ShareRecall(self.model.manifest.hash, entries, tuple(sorted(nodes))))
+        self._informed = members
 
     def _open(self, name: str, version: ModelHash) -> None:
         services, store = self._services, self._services.store
@@ -229,6 +260,7 @@ class EngineSlot:
         reserve_bytes = self._options.disk_reserve_bytes
         recall = Recall(path if self._options.prefix_cache_disk_mb else None, reserve_bytes)
         self.jobs.turns = TurnTracker(model.text, recall, model.kv.has_state)
+        self._informed = set()
 
     def _read_model(self, manifest: Manifest) -> OpenModel:
         options, services = self._options, self._services
@@ -298,6 +330,11 @@ class EngineSlot:
         self._report_counts()
         if turns := self.jobs.turns:
             turns.recall.save_if_due()
+            is_due = not self._services.activity.busy or time.monotonic() >= self._share_by_s
+            if not turns.recall.has_news:
+                self._share_by_s = time.monotonic() + SHARE_S
+            elif is_due:
+                self._calls.put(self._share_recall)
         if (model := self.model) is not None:
             model.maintain(pinned_kv_bytes)
             self._report_backend(model)

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import Struct, field
 
+from coeld.ids import NodeId
 from coeld.wire.defaults import Effort as Effort
 
 Role = Literal["system", "user", "assistant", "tool"]
@@ -42,8 +43,8 @@ class Message(Struct, frozen=True, kw_only=True, omit_defaults=True):
     name: str = ""
     """The result comes from this tool."""
     spelling: tuple[str, ...] = ()
-    """The model wrote `content` and `calls` as these texts, which are tokenized separately. Only
-    the engine sets it."""
+    """The model wrote `content` and `calls` as these texts, which are tokenized separately.
+    Clients cannot set it."""
 
 
 class Tool(Struct, frozen=True, kw_only=True):
@@ -65,6 +66,20 @@ class OutputFormat(Struct, frozen=True, kw_only=True):
     """This is the schema, or the text of the expression or the grammar (GBNF, EBNF or Lark)."""
     strict: bool = False
     """If set, keywords that cannot be enforced are refused instead of ignored."""
+
+
+class Relayed(Struct, frozen=True, kw_only=True):
+    """Lets any member compute an answer as the device that received the request would."""
+
+    context_tokens: int
+    image_pixels_max: int
+    """These two are that device's limits."""
+    is_remote: bool = True
+    """That device is another one. It counts the request, and gets `TokensSent`."""
+    tokens: tuple[int, ...] = ()
+    """The client has the output of these tokens from an earlier coordinator."""
+    silent: tuple[NodeId, ...] = ()
+    """These earlier coordinators have fallen silent, so no stage needs to wait for them again."""
 
 
 class GenerationRequest(Struct, frozen=True, kw_only=True):
@@ -92,7 +107,8 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     template: dict[str, Any] = {}
     """The chat template also gets these variables, such as enable_thinking."""
     date_s: float | None = None
-    """A template that prints the date uses this Unix time instead of the present."""
+    """A template that prints the date uses this Unix time instead of the present. If it is set,
+    nothing is recalled of the conversation."""
     documents: tuple[dict[str, Any], ...] = ()
     """The model answers from these sources, which usually have `title` and `text`."""
     continue_final: bool = False
@@ -142,6 +158,8 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     """These fields of the client's request have no effect. `Done` reports them."""
     strict: bool = False
     """Refuse the request instead of ignoring a field or omitting an attachment."""
+    relayed: Relayed | None = None
+    """This is set once the request has been forwarded: see coeld.agent.forwarding."""
 
 
 class Admitted(Struct, frozen=True, tag_field="ev", tag="admitted"):
@@ -150,6 +168,9 @@ class Admitted(Struct, frozen=True, tag_field="ev", tag="admitted"):
     prompt_tokens: int
     sampling: dict[str, float] = {}
     """This has the values of REPORTED_SAMPLING, with all defaults applied."""
+    date_s: float | None = None
+    spellings: dict[int, tuple[str, ...]] = {}
+    """These two were recalled for a forwarded request, the latter by the index of the message."""
 
 
 class PromptProgress(Struct, frozen=True, tag_field="ev", tag="progress"):
@@ -210,6 +231,13 @@ class Arguments(Struct, frozen=True, tag_field="ev", tag="arguments"):
     text: str
 
 
+class TokensSent(Struct, frozen=True, tag_field="ev", tag="sent"):
+    """All output so far comes from these tokens and those reported before, so another coordinator
+    could continue from here. It is sent only for forwarded requests, and reaches no API."""
+
+    tokens: tuple[int, ...]
+
+
 class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     """The answer is complete."""
 
@@ -247,6 +275,11 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     """ONNX Runtime has computed this many expert rows, on all devices."""
     pruning: dict[str, Any] | None = None
     """With a KL budget, this says how the prompt was pruned, or why it was not."""
+    coordinator: str = ""
+    """This device has generated the last token."""
+    devices: tuple[str, ...] = ()
+    """These devices have computed. An engine lists the ids of its stages; the agent that received
+    the request adds the coordinators, and replaces all ids by names."""
 
 
 AnswerEvent = (
@@ -257,6 +290,7 @@ AnswerEvent = (
     | Reasoning
     | CallBegun
     | Arguments
+    | TokensSent
     | Done
 )
 

@@ -97,6 +97,8 @@ class RequestStatus(Struct, kw_only=True, omit_defaults=True):
     remaining_s: float | None
     texts: int | None = None
     """Only requests to embed or rank have this key."""
+    coordinator: str | None = None
+    """Only forwarded requests have this key. It names the member that computes the answer."""
 
 
 class LinkStatus(Struct):

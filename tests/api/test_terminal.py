@@ -125,10 +125,10 @@ def test_thinking_is_switched_by_option_and_in_a_chat(
 
 
 @pytest.mark.parametrize("answer", ["", "Yes"])
-def test_an_answer_that_was_cut_while_thinking_says_so(tmp_path: Path, capsys, answer: str) -> None:
+def test_an_answer_that_was_cut_while_thinking_says_so(capsys, answer: str) -> None:
     steps = ({"reasoning_content": "Hm."}, None), ({"content": answer}, None), ({}, "length")
     chunks = [{"choices": [{"delta": delta, "finish_reason": reason}]} for delta, reason in steps]
-    show(iter(chunks), [], tmp_path, None)
+    show(iter(chunks), [], None)
     assert ("--no-think" in capsys.readouterr().err) == (not answer)
 
 

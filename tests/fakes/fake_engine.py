@@ -26,7 +26,7 @@ from coeld.wire.ipc.kernels import KINDS, Kernels, Timing
 from coeld.wire.ipc.link import parse_command
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.ipc.stats import EngineStats, RequestCounts
-from coeld.wire.requests import Admitted, Done, GenerationRequest, Reasoning, TextDelta
+from coeld.wire.requests import Admitted, Done, GenerationRequest, Reasoning, TextDelta, TokensSent
 
 KERNELS = Kernels({kind: (Timing(1, 1000, 1_000_000, 1_000_000),) for kind in KINDS})
 
@@ -139,7 +139,9 @@ class FakeEngine:
         elif mode == "ponder":  # it reasons with the other words, and never answers
             self.reply(ident, Admitted(7))
             self.reply(ident, Reasoning(" ".join(words[:-1])))
-            self.requests[ident] = Job("silent", slot, ask, [])
+            self.requests[ident] = job = Job("silent", slot, ask, [])
+            if job.is_remote:
+                self.reply(ident, TokensSent((0,)))
         elif mode == "flood":
             for _ in range(5000):
                 self.reply(ident, TextDelta("x" * 200))
@@ -177,11 +179,14 @@ class FakeEngine:
                 wire={},
                 requantized={},
             )
-            self.send(events.RequestsCounted(job.slot, RequestCounts(1, 7, job.sent)))
+            if not job.is_remote:
+                self.send(events.RequestsCounted(job.slot, RequestCounts(1, 7, job.sent)))
             self.reply(ident, done)
             return
         job.sent += 1
         self.reply(ident, TextDelta(word))
+        if job.is_remote:
+            self.reply(ident, TokensSent((0,)))
 
 
 class Job:
@@ -191,7 +196,8 @@ class Job:
         self, mode: str, slot: int | None, ask: GenerationRequest, words: list[str]
     ) -> None:
         self.mode, self.slot = mode, slot
-        self.sent = 0
+        self.is_remote = ask.relayed is not None and ask.relayed.is_remote
+        self.sent = len(ask.relayed.tokens) if ask.relayed else 0
         self.most = ask.max_tokens
         self.dropped = 4 if mode == "overflow" and ask.truncate and ask.truncate_ahead else 0
         if mode == "echo":
@@ -200,6 +206,7 @@ class Job:
             self.words = itertools.repeat("word ")
         else:
             self.words = iter(["you ", "said: ", *(f"{word} " for word in words)])
+        self.words = itertools.islice(self.words, self.sent, None)
 
 
 def main() -> int:

@@ -137,6 +137,8 @@ class CollectedAnswer:
                 self.calls.append((self._name, json.loads(text)))
             case requests.Done():
                 self.done, self.reason = msgspec.to_builtins(payload), payload.finish_reason
+            case requests.TokensSent():
+                pass
             case _:
                 assert isinstance(payload, requests.PromptProgress | requests.DecodeProgress), (
                     payload

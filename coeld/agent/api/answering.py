@@ -95,7 +95,7 @@ class Answering:
 
     async def while_connected(self, request: Request, work: Work) -> Response:
         """Return the result of `work`, which is cancelled if the client disconnects."""
-        return await run_until(_disconnect(request), work) or self.left()
+        return await run_until(disconnect(request), work) or self.left()
 
     def left(self) -> Response:
         """Count a request whose client has gone, and return a placeholder."""
@@ -256,6 +256,6 @@ def _check_text(body: bytes) -> None:
         raise HTTPException(413, f"the body is larger than {BODY_BYTES_MAX} bytes without images")
 
 
-async def _disconnect(request: Request) -> None:
+async def disconnect(request: Request) -> None:
     while (await request.receive())["type"] != "http.disconnect":
         pass

@@ -3,13 +3,12 @@
 That is the date which some templates print, and the model's own spelling of its tool calls. With
 another date or spelling, a conversation would leave the prefix cache at that token. Both are found
 by a hash of the tenant and all messages up to their place, so only the same conversation gets them.
+Members pass their entries to each other, so that all build the same prompt.
 """
 
 import json
 import time
-from collections.abc import Iterator
 from contextlib import suppress
-from hashlib import sha256
 from itertools import chain
 from pathlib import Path
 from typing import Final
@@ -19,7 +18,7 @@ from msgspec.structs import replace
 
 from coeld.host.small_files import read_cached, write_cached
 from coeld.store.store import free_bytes
-from coeld.wire.images import with_notes
+from coeld.wire.conversations import RecallEntries, digests
 from coeld.wire.requests import GenerationRequest, Message
 
 DATE_KEPT_S: Final = 7 * 86_400
@@ -33,8 +32,8 @@ FORMAT: Final = {"format": 1}
 
 
 class Recall:
-    """Belongs to the scheduler's thread, except for saving. The least recently used entries go
-    first."""
+    """Belongs to the scheduler's thread, except for saving and `has_news`. The least recently
+    used entries go first."""
 
     def __init__(self, path: Path | None = None, reserve_bytes: int = 0) -> None:
         """With a `path`, the entries survive a restart, as the pages in the disk cache do. They
@@ -43,6 +42,7 @@ class Recall:
         self._path, self._changed, self._save_due_s = path, False, 0.0
         self._dates_s: dict[str, float] = {}
         self._spellings: dict[str, tuple[str, ...]] = {}
+        self._news = RecallEntries({}, {})
         if path is not None:
             with suppress(msgspec.ValidationError):
                 self._dates_s, self._spellings = msgspec.convert(
@@ -62,6 +62,10 @@ class Recall:
         return replace(ask, messages=tuple(messages), date_s=date_s if is_recent else now_s)
 
     def keep_date(self, digest: str, date_s: float) -> None:
+        self._news.dates_s[digest] = date_s
+        self._set_date(digest, date_s)
+
+    def _set_date(self, digest: str, date_s: float) -> None:
         self._dates_s.pop(digest, None)
         self._dates_s[digest] = date_s
         if len(self._dates_s) > DATES_MAX:
@@ -71,13 +75,38 @@ class Recall:
     def keep_spelling(self, ask: GenerationRequest, answer: Message) -> None:
         """Remember the spelling of an answer, or that it needs none."""
         *_, digest = digests(ask, answer)
-        earlier, spelling = self._spellings.pop(digest, ()), answer.spelling
+        if answer.spelling != self._spellings.get(digest, ()):
+            self._news.spellings[digest] = answer.spelling
+        self._set_spelling(digest, answer.spelling)
+
+    def _set_spelling(self, digest: str, spelling: tuple[str, ...]) -> None:
+        earlier = self._spellings.pop(digest, ())
         if spelling:
             self._spellings[digest] = spelling
         excess = sum(map(len, chain(*self._spellings.values()))) - SPELLING_CHARS_MAX
         while excess > 0:
             excess -= sum(map(len, self._spellings.pop(next(iter(self._spellings)))))
         self._changed |= spelling != earlier
+
+    def entries(self) -> RecallEntries:
+        return RecallEntries(self._dates_s.copy(), self._spellings.copy())
+
+    @property
+    def has_news(self) -> bool:
+        return bool(self._news)
+
+    def take_news(self) -> RecallEntries:
+        """Return what this device's own requests have added since the last call."""
+        news, self._news = self._news, RecallEntries({}, {})
+        return news
+
+    def add(self, entries: RecallEntries) -> None:
+        """Take another member's entries. The later date holds, so their order does not matter."""
+        for digest, date_s in entries.dates_s.items():
+            if date_s > self._dates_s.get(digest, 0):
+                self._set_date(digest, date_s)
+        for digest, spelling in entries.spellings.items():
+            self._set_spelling(digest, spelling)
 
     def save_if_due(self) -> None:
         if time.monotonic() >= self._save_due_s:
@@ -94,13 +123,3 @@ class Recall:
                 for folder in reversed(self._path.parents[:2]):
                     folder.mkdir(0o700, exist_ok=True)
             write_cached(self._path, FORMAT, entries)
-
-
-def digests(ask: GenerationRequest, *more: Message) -> Iterator[str]:
-    """Yield a hash of the conversation up to each message. It omits what may differ next time:
-    reasoning, ids, the marks of images, surrounding space and the order of arguments."""
-    hashed = sha256(str(ask.tenant or "").encode())
-    for one in with_notes((*(ask.messages or ()), *more), ask.images):
-        calls = [(call.name, call.arguments) for call in one.calls]
-        hashed.update(json.dumps((one.role, one.content.strip(), calls), sort_keys=True).encode())
-        yield hashed.hexdigest()[:32]

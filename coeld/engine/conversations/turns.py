@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from coeld.engine.answer import OutputSink
 from coeld.engine.conversations.misses import MissLog, common_prefix
-from coeld.engine.conversations.recall import Recall, digests
+from coeld.engine.conversations.recall import Recall
 from coeld.engine.request import FinishReason, Request
 from coeld.engine.text.chat_template import spelling_of
 from coeld.engine.text.history import Messages
@@ -30,6 +30,7 @@ from coeld.engine.vision.images import Files
 from coeld.errors import BadRequest, CoeldError, ContextTooLong
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.wire import requests as events
+from coeld.wire.conversations import digests
 from coeld.wire.ipc.events import Payload
 from coeld.wire.requests import Call, GenerationRequest, Message
 
@@ -95,7 +96,7 @@ class TurnTracker:
 
     def recalled(self, ask: GenerationRequest) -> GenerationRequest:
         """Return the request with what is remembered of its conversation."""
-        if ask.cache_prompt and ask.messages:
+        if ask.cache_prompt and ask.messages and ask.date_s is None:
             with suppress(RecursionError):  # rendering refuses such arguments
                 return self.recall.applied(ask, time.time())
         return ask
@@ -134,6 +135,8 @@ class TurnTracker:
         ask, answer = turn.ask, turn.answer
         if not ask.messages or ask.context is not None or ask.messages[-1].role == "assistant":
             return  # the next request will not be these messages and this answer
+        if ask.relayed and ask.relayed.tokens:
+            return  # only the end of the answer was collected here
         with suppress(BadRequest, RecursionError):  # the client's next request is refused too
             if answer.calls:
                 output = self._text.decode(turn.tokens[len(turn.prompt) :])

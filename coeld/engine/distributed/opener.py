@@ -15,6 +15,7 @@ from coeld.engine.distributed.pipeline import Pipeline
 from coeld.engine.distributed.router import Router
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.request import Request
+from coeld.wire.layout import ranks
 
 FETCH_PAGES_MIN: Final = 4
 """A new request asks other devices only if this many pages are missing. That is often in vain,
@@ -58,6 +59,7 @@ class Opener:
         numbers = new | fetched
         for request, cached in found.items():
             request.open(numbers[request], cached, pipeline.route.stages)
+            request.devices.update(*map(ranks, pipeline.route.stages))
         return [*found]
 
     def _look_up(

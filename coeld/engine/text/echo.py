@@ -35,6 +35,11 @@ class PromptEcho:
                 first = ""  # the tokenizer has added it, so it must not shift the text offsets
             self._scores.append(Logprob(first, None, tuple(first.encode())))
 
+    def discard(self) -> None:
+        """Forget the prompt, which the client has already."""
+        self._text = ""
+        self._scores = []
+
     def score(self, logits: Rows, token: int) -> None:
         self.add(likeliest(logits, token, self._top))
 
@@ -46,5 +51,4 @@ class PromptEcho:
     def flush(self) -> None:
         if self._text or self._scores:
             self._send(TextDelta(self._text, tuple(self._scores)))
-        self._text = ""
-        self._scores = []
+        self.discard()

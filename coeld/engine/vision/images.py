@@ -98,9 +98,10 @@ class Images:
         """Check the files. An older image that cannot be shown becomes a note. Raises BadRequest
         for a new one."""
         new, files = new_marks(ask.messages, ask.images), {}
+        pixels_max = ask.relayed.image_pixels_max if ask.relayed else self.pixels_max
         for mark, data in ask.images.items():
             try:
-                files[mark] = self._checked(data)
+                files[mark] = self._checked(data, pixels_max)
             except BadRequest as exc:
                 if mark in new:
                     which = f"image {new.index(mark) + 1}" if len(new) > 1 else "the image"
@@ -139,10 +140,10 @@ class Images:
         """Answer another device's request, in any thread. Raises PeerError."""
         return serve(self.encoder, self.vision, request)
 
-    def _checked(self, data: bytes) -> ImageFile:
+    def _checked(self, data: bytes, pixels_max: int) -> ImageFile:
         if (vision := self.vision) is None:
             raise BadRequest(f"this device lacks the vision encoder of {self._manifest.name}.")
-        file = ImageFile(data, vision, self.pixels_max)
+        file = ImageFile(data, vision, pixels_max)
         if file.digest not in self._decodable:
             file.tile(0)
             self._decodable[file.digest] = None

@@ -11,8 +11,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from coeld.errors import BadRequest, CoeldError
-from coeld.host.daemon_client import get_status
+from coeld.errors import BadRequest
 from coeld.settings.text_files import decoded
 from coeld.ui.client import add_socket_options, socket_of, stream_with_retries
 from coeld.ui.daemon_lease import leased
@@ -124,7 +123,7 @@ def ask(text: str, arguments: argparse.Namespace, images: Sequence[dict[str, Any
         body["messages"] = [*system, {"role": "user", "content": content}]
     socket = socket_of(arguments)
     chunks = stream_with_retries(socket, url, body, arguments.wait)
-    show(chunks, [], socket, arguments.max_tokens, arguments.stats)
+    show(chunks, [], arguments.max_tokens, arguments.stats)
 
 
 def read_question(words: list[str], raw: bool = False) -> str:
@@ -165,7 +164,6 @@ def _standard_input() -> str:
 def show(
     chunks: Iterator[dict[str, Any]],
     pieces: list[str],
-    socket: Path,
     max_tokens: int | None,
     stats: bool = False,
 ) -> None:
@@ -208,7 +206,7 @@ def show(
             file=sys.stderr,
         )
     if usage and (stats or sys.stderr.isatty()):
-        line = _summary(usage, socket)
+        line = _summary(usage)
         print(f"\x1b[2m{line}\x1b[0m" if sys.stderr.isatty() else line, file=sys.stderr)
 
 
@@ -217,7 +215,7 @@ def _print_reasoning(text: str) -> None:
         print(f"\x1b[2m{text}\x1b[0m", end="", file=sys.stderr, flush=True)
 
 
-def _summary(usage: dict[str, Any], socket: Path) -> str:
+def _summary(usage: dict[str, Any]) -> str:
     ours = usage.get("x_coeld", {})
     speed = ours.get("decode_tokens_per_s")
     words = [f"{usage['completion_tokens']} tokens"]
@@ -244,10 +242,7 @@ def _summary(usage: dict[str, Any], socket: Path) -> str:
         words.append(
             f"{requantized['experts']} of {requantized['of']} experts in {requantized['bits']} bits"
         )
-    try:
-        owners = get_status(socket).node.owners
-        count = sum(1 for lots in owners.values() if lots)
-        words.append(f"answered by {count} device{'s' if count != 1 else ''}")
-    except CoeldError:
-        pass  # the answer is there; who gave it is decoration
+    if devices := ours.get("devices"):
+        count = f"{len(devices)} device{'s' * (len(devices) != 1)}"
+        words.append(f"answered by {count} ({', '.join(devices)})")
     return ", ".join(words)

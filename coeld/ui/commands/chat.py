@@ -109,7 +109,7 @@ def _send_message(
         chunks, seen = tee(
             stream_with_retries(socket, "/v1/chat/completions", body, arguments.wait)
         )
-        show(chunks, pieces, socket, arguments.max_tokens)
+        show(chunks, pieces, arguments.max_tokens)
         *_, last = seen
         _forget(messages, last["usage"]["x_coeld"]["dropped_messages"])
     except KeyboardInterrupt:

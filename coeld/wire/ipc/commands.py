@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from coeld.ids import Lot, ModelHash, NodeId
 from coeld.sizing.lot_sets import LotForm
+from coeld.wire.conversations import RecallEntries
 from coeld.wire.requests import GenerationRequest
 from coeld.wire.routes import ChosenPath, RouteTable
 
@@ -81,6 +82,13 @@ class DropExperts(_Command, frozen=True, tag="drop"):
     lots: tuple[Lot, ...]
 
 
+class AddRecall(_Command, frozen=True, tag="recall"):
+    """Another member has remembered this of the conversations with the slot's model."""
+
+    slot: int
+    entries: RecallEntries
+
+
 class Generate(_Command, frozen=True, tag="generate"):
     """The engine answers with the events in coeld.wire.requests."""
 
@@ -143,7 +151,7 @@ class CloseEncoder(_Command, frozen=True, tag="close_encoder"):
 
 
 SlotRequest = Generate | EmbedTexts | TokenizeText | TokenizePrompt | DetokenizeText
-SlotCommand = SetRoutes | KeepWaiting | LoadExperts | DropExperts | SlotRequest
+SlotCommand = SetRoutes | KeepWaiting | LoadExperts | DropExperts | AddRecall | SlotRequest
 EngineCommand = (
     Ping
     | SetPaths

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from coeld.ids import Lot, ModelHash, NodeId
+from coeld.wire.conversations import RecallEntries
 from coeld.wire.ipc.backend import BackendStatus
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.gpu import GpuStatus
@@ -55,6 +56,14 @@ class PeerSilent(_Event, frozen=True, tag="peer_silent"):
     """The device answers no pings, so the agent should test the path to it."""
 
     node: NodeId
+
+
+class ShareRecall(_Event, frozen=True, tag="recall"):
+    """The agent is to pass these entries to the engines of these members."""
+
+    model: ModelHash
+    entries: RecallEntries
+    nodes: tuple[NodeId, ...]
 
 
 # About one slot
@@ -183,6 +192,7 @@ EngineEvent = (
     | KernelsMeasured
     | PeerCallFailed
     | PeerSilent
+    | ShareRecall
     | SlotReport
     | RequestOutput
 )

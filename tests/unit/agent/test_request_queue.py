@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from coeld.agent import request_queue
 from coeld.agent.engine_client import EngineClient
+from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.models import Models
 from coeld.agent.replica import Replica
 from coeld.agent.request_queue import RequestQueue
@@ -41,7 +42,8 @@ class Device:
         transfers = SimpleNamespace(syncs=[SimpleNamespace(fetching=False, open_error="")])
         parts = self.engine, self.node, transfers
         self.models = Models(*parts, Config(), Replica(store.root), emit)
-        self.queue = RequestQueue(self.models, *parts, 60, emit, lambda: False)
+        forwarder = Forwarder(self.node, Config().engine, lambda _: None, lambda _: None)
+        self.queue = RequestQueue(self.models, *parts, forwarder, 60, emit, lambda: False)
         emit(events.ResourcesSampled(dataclasses.replace(BIG, memory_budget_bytes=10**9)))
 
     async def drive(self) -> None:

@@ -214,6 +214,8 @@ def usage(answers: list[Done], prompts: int = 1) -> dict[str, Any]:
             "context_limit": max(done.context_limit for done in answers),
             "gpu": any(done.gpu for done in answers),
             "onnxruntime_rows": sum(done.onnxruntime_rows for done in answers),
+            "coordinator": last.coordinator,
+            "devices": [*dict.fromkeys(name for done in answers for name in done.devices)],
             **omissions(*answers),
         },
     }

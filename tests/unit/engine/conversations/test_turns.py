@@ -306,3 +306,23 @@ def test_a_listed_tool_that_is_not_allowed_cannot_be_called(family) -> None:
     assert scripted(family("qwen"), ask, call % "g").calls == [("g", {})]
     with pytest.raises(Forbidden):
         scripted(family("qwen"), ask, call % "f")
+
+
+def test_another_member_builds_the_same_prompt_from_shared_entries(text_of, clock) -> None:
+    text = text_of("rewriting")
+    asked, other = ScriptedServer(text), ScriptedServer(text)
+    ask = GenerationRequest(
+        messages=(Message(role="user", content="Act."),), tools=(Tool(name="g", parameters=SCHEMA),)
+    )
+    heard = asked.answer(ask, "it", calls=True)
+    clock.now_s += DAY_S
+    call = Call(id="1", name="g", arguments={"x": "it"})
+    answer = Message(role="assistant", content="", reasoning=heard.reasoning, calls=(call,))
+    ask = replace(ask, messages=(*ask.messages, answer, Message(role="tool", content="Done.")))
+    assert other.tracker.recalled(ask) != asked.tracker.recalled(ask)
+    news = asked.tracker.recall.take_news()
+    assert all((news.dates_s, news.spellings))
+    other.tracker.recall.add(news)
+    assert other.tracker.recalled(ask) == asked.tracker.recalled(ask)
+    assert not asked.tracker.recall.has_news
+    assert not other.tracker.recall.has_news, "members do not echo what they hear"

@@ -1,0 +1,154 @@
+"""The coordinator's end of forwarding (coeld.agent.forwarding), on the port for weights.
+
+A forwarded request does not pass this device's queue. Its entry has admitted it, and that keeps the
+model open and its version unchanged on all members.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar
+
+import msgspec
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+from starlette.routing import Route
+from starlette.types import Receive, Scope, Send
+
+from coeld.agent.api.answering import BODY_BYTES_MAX, IMAGES_BODY_BYTES_MAX, body_of, disconnect
+from coeld.agent.engine_client import EngineClient
+from coeld.agent.forwarding import protocol
+from coeld.agent.forwarding.forwarder import Forwarder
+from coeld.agent.forwarding.protocol import ForwardedRequest, Frame, LoadQuery, SharedRecall
+from coeld.agent.model_client import ModelClient
+from coeld.agent.tasks import run_until
+from coeld.errors import CoeldError, NoModel, Overloaded, Unavailable, Updating
+from coeld.ids import ModelHash, NodeId
+from coeld.swarm.node import Node
+from coeld.wire.ipc.failure import NO_MEMORY, Failure
+from coeld.wire.requests import Admitted, DecodeProgress, Done, PromptProgress, TokensSent
+
+T = TypeVar("T")
+SendFrame = Callable[[Frame], Awaitable[None]]
+
+
+class Coordinating:
+    """Serves `routes` to present members only, which also closes them on a lone device."""
+
+    def __init__(self, forwarder: Forwarder, engine: EngineClient, node: Node) -> None:
+        self._forwarder, self._engine, self._node = forwarder, engine, node
+        self.routes = [
+            Route(protocol.GENERATE_PATH, self._generate, methods=["PUT"]),
+            Route(protocol.LOAD_PATH, self._load, methods=["PUT"]),
+            Route(protocol.RECALL_PATH, self._recall, methods=["PUT"]),
+        ]
+
+    async def _load(self, request: Request) -> Response:
+        entry, ledger = self._sender(request), self._forwarder.ledger
+        query = await _message(request, LoadQuery)
+        cached = ledger.cached(query.model, query.digests)
+        return Response(protocol.encode(ledger.load(self._forwarder.me, cached, without=entry)))
+
+    async def _recall(self, request: Request) -> Response:
+        self._sender(request)
+        shared = await _message(request, SharedRecall)
+        if client := self._client(shared.model):
+            client.add_recall(shared.entries)
+        return Response(status_code=204)
+
+    async def _generate(self, request: Request) -> Response:
+        entry = self._sender(request)
+
+        def answer(send: SendFrame) -> Awaitable[None]:
+            return run_until(self._beat(entry, send), self._answer(request, entry, send))
+
+        return _FramesResponse(answer)
+
+    def _sender(self, request: Request) -> NodeId:
+        """Raises HTTPException."""
+        record = self._forwarder.members.record(request.query_params.get(protocol.SENDER, ""))
+        if record is None:
+            raise HTTPException(403, "only the present members of this swarm may call this")
+        return record.origin
+
+    def _client(self, model: ModelHash) -> ModelClient | None:
+        return next((c for c in self._engine.slots if c.model and c.model.model == model), None)
+
+    async def _beat(self, entry: NodeId, send: SendFrame) -> None:
+        """Show that agent and engine are alive. Return when the entry has gone."""
+        interval_s = self._forwarder.members.deadline_s / protocol.BEATS_PER_DEADLINE
+        signs = self._engine.probe()
+        while self._forwarder.members.record(entry):
+            await asyncio.sleep(interval_s)
+            before, signs = signs, self._engine.probe()
+            if signs != before:
+                await send([])
+
+    async def _answer(self, request: Request, entry: NodeId, send: SendFrame) -> None:
+        try:
+            order = await _message(request, ForwardedRequest, IMAGES_BODY_BYTES_MAX)
+            await run_until(disconnect(request), self._compute(order, entry, send))
+        except HTTPException as exc:
+            await send([Failure.of(Unavailable(exc.detail))])
+        except MemoryError:
+            await send([Failure.of(Overloaded(NO_MEMORY))])
+        except CoeldError as exc:
+            await send([Failure.of(exc)])
+
+    async def _compute(self, order: ForwardedRequest, entry: NodeId, send: SendFrame) -> None:
+        """Raises CoeldError."""
+        client, ledger = self._ready_client(order), self._forwarder.ledger
+        ledger.keep(order.model, order.digests)
+        output: Frame = []
+        with ledger.assigned(entry, self._forwarder.me, order.prompt_tokens) as assignment:
+            async with contextlib.aclosing(client.generate(order.ask)) as events:
+                async for event in events:
+                    assignment.take(event)
+                    if isinstance(event, Admitted | PromptProgress | DecodeProgress):
+                        await send([event])
+                        continue
+                    output.append(event)
+                    if isinstance(event, TokensSent | Done):
+                        await send(output)
+                        output = []
+
+    def _ready_client(self, order: ForwardedRequest) -> ModelClient:
+        """Raises Unavailable."""
+        client = self._client(order.model)
+        if client is None or client.model is None or not self._node.slots[client.index].ready:
+            raise NoModel("it has not loaded this version of the model")
+        if client.refusal:
+            raise Updating("it is changing to a new version of the model")
+        if (bits := self._forwarder.kv_bits(client.model)) != order.kv_bits:
+            raise Unavailable(
+                f"its KV cache has {bits} bits instead of {order.kv_bits}, so it would write "
+                "another text. Set the same engine.kv_cache_bits on all devices."
+            )
+        return client
+
+
+class _FramesResponse(Response):
+    """Begins before the request's body is read, so that beats cover a long upload."""
+
+    def __init__(self, answer: Callable[[SendFrame], Awaitable[None]]) -> None:
+        self._answer = answer
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await send({"type": "http.response.start", "status": 200})
+        await self._answer(partial(_send_frame, send))
+        await send({"type": "http.response.body"})
+
+
+async def _send_frame(send: Send, frame: Frame) -> None:
+    body = protocol.encode_frame(frame)
+    await send({"type": "http.response.body", "body": body, "more_body": True})
+
+
+async def _message(request: Request, kind: type[T], bytes_max: int = BODY_BYTES_MAX) -> T:
+    """Raises HTTPException."""
+    try:
+        return msgspec.msgpack.decode(await body_of(request, bytes_max), type=kind)
+    except (ValueError, RecursionError, ClientDisconnect, Overloaded) as exc:
+        raise HTTPException(400, f"it cannot read the request: {exc}") from exc

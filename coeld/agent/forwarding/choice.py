@@ -1,0 +1,162 @@
+"""Predicts which member finishes a request first, by speed, queue and cached prefix. Pure.
+
+Members whose requests take the same route have one *candidate* between them, which every member
+derives from the same records. So the requests for a group meet in one scheduler, and share its
+batches. Each replica is a candidate of its own.
+"""
+
+import dataclasses
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from itertools import accumulate
+from typing import Final, NamedTuple
+
+from coeld.agent.forwarding.protocol import MemberLoad
+from coeld.ids import NodeId
+from coeld.swarm.deployment.fleet import EQUAL_WITHIN
+from coeld.swarm.snapshot import Swarm
+from coeld.swarm.summary import Prediction, predict, route_of
+from coeld.wire.conversations import digests
+from coeld.wire.layout import Layout, StageBlocks, ranks
+from coeld.wire.records import RolloutPhase
+from coeld.wire.requests import GenerationRequest
+
+CHARS_PER_TOKEN: Final = 4
+"""The entry does not tokenize, because it may be slow or lack the memory."""
+ANSWER_TOKENS: Final = 256
+"""An answer is assumed to have this length, unless its limit is lower."""
+TURNS_MAX: Final = 3
+"""The cache is searched for this many of a conversation's earlier prompts."""
+BATCH_SHARE: Final = 0.6
+"""Each other request adds this share to the time of a token."""
+FETCH_SHARE: Final = 0.1
+FETCH_TOKENS_MIN: Final = 256
+"""Fetching tokens from another member's cache takes that share of their prefill, but a prefix of
+less than this is computed again."""
+FORWARD_S: Final = 0.02
+"""Another member must finish so much sooner; anything less is a tie."""
+SAME_SPEED: Final = 1.05
+"""The coordinators of one route count as equal within this factor, so that noise moves none."""
+MEMBERS_MAX: Final = 16
+"""Only so many of a route's members are compared: its ranks, and then the fastest others."""
+
+
+class RequestOutline(NamedTuple):
+    """Estimates the size of a request, in tokens."""
+
+    prompt_tokens: int
+    answer_tokens: int
+    earlier: Mapping[str, int] = {}
+    """Maps the digests of the system prompt and of earlier prompts to the tokens that a member has
+    cached if it has answered them."""
+    digest: str = ""
+    """This names the whole prompt."""
+    system_digest: str = ""
+
+    @property
+    def searched(self) -> tuple[str, ...]:
+        return tuple(filter(None, (*self.earlier, self.digest)))
+
+    @property
+    def kept(self) -> tuple[str, ...]:
+        """Return the digests by which later requests find this one."""
+        return tuple(filter(None, (self.system_digest, self.digest)))
+
+    def cached_tokens(self, cached: Collection[str]) -> int:
+        if self.digest in cached:
+            return self.prompt_tokens
+        return max((self.earlier.get(digest, 0) for digest in cached), default=0)
+
+
+def outline_of(ask: GenerationRequest) -> RequestOutline:
+    answer_tokens = ANSWER_TOKENS if ask.max_tokens is None else min(ask.max_tokens, ANSWER_TOKENS)
+    if not (messages := ask.messages):
+        per_token = CHARS_PER_TOKEN if isinstance(ask.prompt, str) else 1
+        return RequestOutline(len(ask.prompt or ()) // per_token, answer_tokens)
+    ends, found = [0], []
+    with suppress(RecursionError):  # the engine refuses such a request
+        sizes = (len(one.content) + len(repr(one.calls)) for one in messages)
+        chars = accumulate(sizes, initial=len(repr((ask.tools, ask.documents))))
+        ends = [count // CHARS_PER_TOKEN for count in chars][1:]
+        found = list(digests(ask)) if ask.cache_prompt else []
+    if not found:
+        return RequestOutline(ends[-1], answer_tokens)
+    answers = [at for at, one in enumerate(messages) if at and one.role == "assistant"]
+    earlier = {found[at - 1]: ends[at] for at in answers[-TURNS_MAX:]}
+    system_digest = ""
+    if first := next((at for at, one in enumerate(messages) if one.role != "system"), 0):
+        system_digest = found[first - 1]
+        earlier[system_digest] = ends[first - 1]
+    return RequestOutline(ends[-1], answer_tokens, earlier, found[-1], system_digest)
+
+
+def candidates(
+    swarm: Swarm, layout: Layout, absent: Collection[NodeId], left_out: Collection[NodeId]
+) -> dict[NodeId, Prediction]:
+    """Return the best coordinator of each route, with its speeds. Standbys replace the `absent`
+    holders. A member that is paused or switching versions coordinates for no other."""
+    routes = defaultdict[tuple[StageBlocks, ...], list[Swarm]](list)
+    for node, offer in swarm.records.items():
+        is_serving = offer.model.versions.phase is RolloutPhase.SERVING
+        if is_serving and not offer.device.sparing and node not in left_out:
+            others = (each for each in swarm.present if each is not offer)
+            view = dataclasses.replace(swarm, present=(offer, *others))
+            routes[route_of(view, layout, absent)].append(view)
+    return _leveled(dict(_best(views, layout, route) for route, views in routes.items() if route))
+
+
+def _best(
+    views: Sequence[Swarm], layout: Layout, route: Sequence[StageBlocks]
+) -> tuple[NodeId, Prediction]:
+    """Each of `views` shows the swarm as one member of the route sees it."""
+    holders = {node for stage in route for node in ranks(stage)}
+
+    def promise(view: Swarm) -> tuple[bool, int, NodeId]:
+        return view.me.origin not in holders, -view.me.device.kernel_mb_per_s, view.me.origin
+
+    speeds = {
+        view.me.origin: found
+        for view in sorted(views, key=promise)[:MEMBERS_MAX]
+        if (found := predict(view, layout, route))
+    }
+    best_us = min(each.token_us for each in speeds.values())
+    equal = (node for node, each in speeds.items() if each.token_us <= SAME_SPEED * best_us)
+    node = min(equal, key=lambda node: (node not in holders, node))
+    return node, speeds[node]
+
+
+def _leveled(speeds: Mapping[NodeId, Prediction]) -> dict[NodeId, Prediction]:
+    """Give the best speeds to all that come close, because measurements of equal devices differ."""
+    best_us = min((each.token_us for each in speeds.values()), default=0)
+    best_per_s = max((each.prefill_tokens_per_s for each in speeds.values()), default=0)
+
+    def leveled(own: Prediction) -> Prediction:
+        token_us, per_s = own.token_us, own.prefill_tokens_per_s
+        return Prediction(
+            best_us if token_us <= EQUAL_WITHIN * best_us else token_us,
+            best_per_s if EQUAL_WITHIN * per_s >= best_per_s else per_s,
+        )
+
+    return {node: leveled(own) for node, own in speeds.items()}
+
+
+def by_finish(
+    me: NodeId,
+    speeds: Mapping[NodeId, Prediction],
+    loads: Mapping[NodeId, MemberLoad],
+    outline: RequestOutline,
+) -> list[NodeId]:
+    """Sort the members of `loads` by when they would finish the request."""
+    cached = {node: outline.cached_tokens(load.cached) for node, load in loads.items()}
+    anywhere = max(cached.values(), default=0)
+
+    def finish_s(node: NodeId) -> float:
+        speed, load, elsewhere = speeds[node], loads[node], anywhere - cached[node]
+        fetched = min(elsewhere, FETCH_TOKENS_MIN + FETCH_SHARE * elsewhere)
+        prompt_tokens = load.prompt_tokens + outline.prompt_tokens - anywhere + fetched
+        token_s = speed.token_us / 1e6 * (1 + BATCH_SHARE * load.requests)
+        own_s = prompt_tokens / speed.prefill_tokens_per_s + outline.answer_tokens * token_s
+        return own_s if node == me else own_s + FORWARD_S
+
+    return sorted(loads, key=lambda node: (finish_s(node), node))

@@ -1,0 +1,96 @@
+"""Joins the attempts of several coordinators into one answer. Pure.
+
+A later coordinator gets the same seed, date, limits and KL budget as the first, and the
+tokens whose output the client has. It passes them through its sampler, grammar and parser without
+sending anything, so it goes on with the same text, also within reasoning or a tool call.
+"""
+
+from msgspec.structs import replace
+
+from coeld.ids import NodeId
+from coeld.wire.requests import (
+    Admitted,
+    AnswerEvent,
+    DecodeProgress,
+    Done,
+    GenerationRequest,
+    PromptProgress,
+    Relayed,
+    TokensSent,
+)
+
+
+class Continuation:
+    """Follows one forwarded request. Times are on any monotonic clock."""
+
+    def __init__(self, ask: GenerationRequest, limits: Relayed, unix_s: float) -> None:
+        """`ask` has its seed and its KL budget. It has arrived at the time `unix_s`."""
+        self._ask, self._limits, self._unix_s = ask, limits, unix_s
+        self._is_admitted = False
+        self.tokens: list[int] = []
+        self._prefill = PromptProgress(0)
+        self._first_token_s: float | None = None
+        self._last_event_s = 0.0
+        self._stalled_since_s: float | None = None
+        self._stalls_s: list[float] = []
+        self._coordinators: list[NodeId] = []
+        """These have generated tokens, and then failed."""
+        self._inherited = 0
+
+    def request(self, is_remote: bool, silent: tuple[NodeId, ...]) -> GenerationRequest:
+        """Return the request for the next coordinator."""
+        relayed = replace(self._limits, is_remote=is_remote, tokens=(*self.tokens,), silent=silent)
+        return replace(self._ask, relayed=relayed)
+
+    def interrupted(self, coordinator: NodeId) -> None:
+        if len(self.tokens) > self._inherited:
+            self._coordinators.append(coordinator)
+        self._inherited = len(self.tokens)
+        if not self.tokens:
+            self._first_token_s = None
+        if self._is_admitted and self._stalled_since_s is None:
+            self._stalled_since_s = self._last_event_s
+
+    def take(self, event: AnswerEvent, now_s: float) -> AnswerEvent | None:
+        """Return the event as the client is to see it, or None if it is not for the client."""
+        self._last_event_s = now_s
+        if self._stalled_since_s is not None and not isinstance(event, Admitted):
+            self._stalls_s.append(round(now_s - self._stalled_since_s, 3))
+            self._stalled_since_s = None
+        match event:
+            case Admitted() if self._is_admitted:
+                return None
+            case Admitted():
+                self._pin(event)
+            case PromptProgress():
+                self._prefill = event
+            case DecodeProgress() if self._first_token_s is None:
+                self._first_token_s = now_s
+            case TokensSent(tokens):
+                self.tokens += tokens
+                return None
+            case Done():
+                return self._whole(event, now_s)
+        return event
+
+    def _pin(self, admitted: Admitted) -> None:
+        """Keep what the first coordinator has recalled, which another may not know."""
+        self._is_admitted, ask = True, self._ask
+        messages = ask.messages and tuple(
+            replace(one, spelling=admitted.spellings.get(at, ()))
+            for at, one in enumerate(ask.messages)
+        )
+        self._ask = replace(ask, messages=messages, date_s=admitted.date_s or self._unix_s)
+
+    def _whole(self, done: Done, now_s: float) -> Done:
+        """Extend the last coordinator's account to the whole answer."""
+        done = replace(done, stalls=[*self._stalls_s, *done.stalls])
+        if not self._inherited:
+            return done
+        return replace(
+            done,
+            cached_tokens=self._prefill.cached_tokens or 0,
+            prefill_s=round(self._prefill.elapsed_s, 6),
+            decode_s=round(now_s - (self._first_token_s or now_s), 6),
+            devices=(*self._coordinators, *done.devices),
+        )

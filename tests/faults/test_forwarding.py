@@ -1,0 +1,375 @@
+"""Real daemons that each hold the model: requests spread over them, and outlive any of them."""
+
+import json
+import os
+import signal
+import time
+from base64 import b64encode
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coeld.engine.conversations.recall import Recall
+from coeld.store.store import Store
+from coeld.ui.cli import main
+from coeld.wire.conversations import digests
+from coeld.wire.requests import GenerationRequest, Message
+from lab.daemons import driver
+from lab.daemons.driver import Device, UnixConnection
+from lab.models import tiny_gguf
+from lab.models.importing import import_file
+from lab.models.tiny_vision import IMAGES, write_seeing
+from tests.faults.test_swarm import poll
+from tests.harness import held_output
+
+pytestmark = pytest.mark.swarm
+TOPICS = "the sea", "a mountain", "an old town"
+SAMPLED = {"temperature": 1.0, "seed": 7}
+LONG = SAMPLED | {"logit_bias": {0: -100, 2: -100}}
+"""The tiny model's end tokens are ruled out."""
+PATIENT_MS = 30_000
+"""On a busy machine, no member may seem silent unless the test has stopped it."""
+SCHEMA = {"type": "array", "items": {"enum": ["north", "south"]}, "minItems": 9, "maxItems": 12}
+CONVERSATIONS = "state/prefix-cache/conversations"
+Json = dict[str, Any]
+
+
+class Trio:
+    """Runs three daemons with room for the whole model each."""
+
+    def __init__(self, devices: Sequence[Device], folder: Path) -> None:
+        self.devices, self.entry = devices, devices[0]
+        self.hold = held_output.prepare(folder / "site")
+
+    def start(self) -> None:
+        """Start those that do not run, and wait until each answers alone."""
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PYTHONPATH", str(self.hold.parent), prepend=os.pathsep)
+            for device in self.devices:
+                if device.process is None or device.process.poll() is not None:
+                    device.start()
+        driver.wait_settled(self.devices, 3, time.monotonic())
+        poll(lambda: all(map(answers_alone, self.devices)), driver.ORGANISE_S_MAX)
+
+    def named(self, name: str) -> Device:
+        return next(device for device in self.devices if device.name == name)
+
+    def coordinators(self) -> list[str]:
+        """Name the coordinator of each of the entry's requests, oldest first."""
+        return [one.get("coordinator", self.entry.name) for one in self.entry.status()["requests"]]
+
+
+def set_engine(device: Device, lines: str) -> None:
+    config = device.folder / "agent.toml"
+    config.write_text(config.read_text().replace("[engine]", f"[engine]\n{lines}"))
+
+
+def answers_alone(device: Device) -> bool:
+    node = device.status()["node"]
+    is_whole = all(each["serving"] == node["routes"]["total"] for each in node["members"])
+    return is_whole and [*node["routes"]["primary"]] == [node["me"]]
+
+
+@contextmanager
+def running(store: Store, folder: Path, model: str, deadline_ms: int) -> Iterator[Trio]:
+    key, ports = driver.new_key(), driver.free_ports(3)
+    trio = Trio([Device(n, folder / f"d{n}", model=model, key=key) for n in (1, 2, 3)], folder)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("COELD_STORE", str(store.root))
+        for device, port in zip(trio.devices, ports, strict=True):
+            device.configure(port, ports[0], 200, threads=1)
+            set_engine(device, f"call_deadline_ms = {deadline_ms}\nprefix_cache_disk_mb = 50")
+    try:
+        trio.start()
+        yield trio
+    finally:
+        driver.stop(trio.devices)
+
+
+@pytest.fixture(scope="module")
+def dated_store(tmp_path_factory) -> Store:
+    """Returns a store whose model "tiny" has the date in its prompts. It is large enough for
+    forwarding to pay."""
+    folder = tmp_path_factory.mktemp("dated")
+    with pytest.MonkeyPatch.context() as patch:
+        dated = "{{ strftime_now('%d.%m.%Y') }}" + tiny_gguf.CHAT_TEMPLATE
+        patch.setattr(tiny_gguf, "CHAT_TEMPLATE", dated)
+        file = tiny_gguf.write_tiny_llama(folder / "tiny.gguf", layers=8, hidden=256, width=1024)
+    import_file(store := Store(folder / "store"), file, "tiny")
+    return store
+
+
+@pytest.fixture(scope="module")
+def shared_trio(dated_store, tmp_path_factory) -> Iterator[Trio]:
+    with running(dated_store, tmp_path_factory.mktemp("trio"), "tiny", PATIENT_MS) as trio:
+        yield trio
+
+
+@pytest.fixture
+def trio(shared_trio) -> Iterator[Trio]:
+    shared_trio.start()
+    yield shared_trio
+    shared_trio.hold.unlink(missing_ok=True)
+
+
+class Chat:
+    """Streams one answer. The constructor returns when its first text has arrived."""
+
+    def __init__(self, device: Device, topic: str, tokens: int = 60, **options: Any) -> None:
+        prompt = f"Write a story about {topic}."
+        self._stream = driver.stream(device.socket, prompt, tokens, model=device.model, **options)
+        self._chunks: list[Json] = []
+        while not self._text():
+            self._chunks.append(next(self._stream))
+
+    def _text(self) -> str:
+        return "".join(c["delta"].get("content") or "" for k in self._chunks for c in k["choices"])
+
+    def finish(self) -> str:
+        self._chunks += self._stream
+        self.usage = self._chunks[-1]["usage"]
+        return self._text()
+
+    def close(self) -> None:
+        self._stream.close()
+
+
+def post(device: Device, path: str, body: Json) -> tuple[int, Json]:
+    with closing(UnixConnection(device.socket)) as connection:
+        connection.request("POST", path, json.dumps(body))
+        response = connection.getresponse()
+        return response.status, json.loads(response.read())
+
+
+@contextmanager
+def paused(device: Device) -> Iterator[None]:
+    """A paused device forwards all its requests."""
+
+    def is_paused() -> bool:
+        node = device.status()["node"]
+        return next(each["sparing"] for each in node["members"] if each["node"] == node["me"])
+
+    assert post(device, "/pause", {})[0] == 200
+    try:
+        poll(is_paused)
+        yield
+    finally:
+        post(device, "/resume", {})
+        poll(lambda: not is_paused())
+
+
+def three_chats_outlive_a_device(trio: Trio, **options: Any) -> None:
+    entry, alone = trio.entry, []
+    for topic in TOPICS:
+        chat = Chat(entry, topic, cache_prompt=False, **options)
+        alone.append(chat.finish())
+        assert chat.usage["x_coeld"]["devices"] == [entry.name]
+
+    trio.hold.touch()
+    chats = [Chat(entry, topic, **options) for topic in TOPICS]
+    coordinators = trio.coordinators()
+    assert sorted(coordinators) == [device.name for device in trio.devices]
+    trio.named(victim := coordinators[2]).kill()
+    trio.hold.unlink()
+
+    assert [chat.finish() for chat in chats] == alone
+    *undisturbed, moved = (chat.usage["x_coeld"] for chat in chats)
+    assert [each["devices"] for each in undisturbed] == [[name] for name in coordinators[:2]]
+    assert moved["devices"] == [moved["coordinator"], victim]
+    assert len(moved["stalls"]) == 1
+
+
+def test_a_request_is_counted_where_it_arrives_and_cancelled_where_it_runs(trio) -> None:
+    def asked() -> list[Json]:
+        return [device.status()["engine"]["stats"]["asked"] for device in trio.devices]
+
+    before = asked()
+    trio.hold.touch()
+    with closing(Chat(trio.entry, "the sea", **LONG)):
+        endless = Chat(trio.entry, "a town", 900, **LONG)
+        coordinator = trio.named(trio.coordinators()[1])
+        assert coordinator is not trio.entry
+        endless.close()
+        poll(lambda: len(trio.coordinators()) == 1)
+
+        def is_free_again() -> bool:
+            """Of two idle members, the same one is always chosen."""
+            body = {"prompt": "Hi", "max_tokens": 256, "stop": [*"abcdefgh"], "stream": False}
+            usage = post(trio.entry, "/v1/completions", body)[1]["usage"]
+            answers.append(usage)
+            return usage["x_coeld"]["coordinator"] == coordinator.name
+
+        answers: list[Json] = []
+        poll(is_free_again)
+        code, reply = post(trio.entry, "/v1/completions", {"prompt": "word " * 2000})
+        assert (code, reply["error"]["code"]) == (400, "context_length_exceeded")
+    after = asked()
+    assert after[0]["requests"] - before[0]["requests"] == 2 + len(answers)
+    assert after[0]["tokens"] - before[0]["tokens"] > sum(a["completion_tokens"] for a in answers)
+    assert after[1:] == before[1:]
+
+
+def test_the_next_turn_is_cached_at_any_member(trio) -> None:
+    messages = [{"role": "user", "content": "Tell me about the lighthouse. " * 28}]
+    for turn, device in enumerate(trio.devices):
+        body = {"messages": messages, "max_tokens": 1}
+        usage = post(device, "/v1/chat/completions", body)[1]["usage"]
+        assert usage["x_coeld"]["coordinator"] == trio.entry.name
+        cached_tokens = usage["prompt_tokens_details"]["cached_tokens"]
+        assert not turn or cached_tokens > 0.9 * usage["prompt_tokens"]
+        messages += [{"role": "assistant", "content": "Yes"}, {"role": "user", "content": "On"}]
+    for device in trio.devices:  # all learn the dates of chats, and save the first at once
+        poll(lambda folder=device.folder / CONVERSATIONS: [*folder.glob("*.json")])
+
+
+def test_three_chats_at_one_address_outlive_a_device(trio) -> None:
+    three_chats_outlive_a_device(trio, **LONG)
+
+
+@pytest.mark.slow
+def test_a_member_that_returns_learns_the_dates_of_conversations(trio, dated_store) -> None:
+    """One device has saved a chat of yesterday. All others must then give it the same date."""
+    question, saver = Message(role="user", content="What day is it?"), trio.devices[2]
+    name = f"{CONVERSATIONS}/{dated_store.manifest('tiny').hash}.json"
+    saver.kill()
+    recall = Recall(saver.folder / name)
+    recall.keep_date(*digests(GenerationRequest(messages=(question,))), time.time() - 2 * 86_400)
+    recall.save()
+    trio.start()
+
+    def answer(device: Device, first: str) -> list[Json]:
+        texts = zip(("user", "assistant", "user"), (first, "Monday", "Sure?"), strict=True)
+        messages = [{"role": role, "content": text} for role, text in texts]
+        return post(device, "/tokenize", {"messages": messages})[1]["tokens"]
+
+    remembered = answer(saver, question.content)
+    assert remembered[:8] != answer(saver, "Which day is it?")[:8]
+    poll(lambda: all(answer(each, question.content) == remembered for each in trio.devices))
+
+
+def streamed(device: Device, path: str, body: Json, stack: ExitStack) -> Iterator[Json]:
+    """Return the events of a stream in any protocol, once it has begun."""
+    connection = stack.enter_context(closing(UnixConnection(device.socket)))
+    connection.request("POST", path, json.dumps({"model": "tiny", "stream": True} | body))
+    response = connection.getresponse()
+    assert response.status == 200, response.read()
+    lines = (line.removeprefix(b"data: ") for line in response)
+    return (json.loads(line) for line in lines if line.startswith(b"{"))
+
+
+def test_every_protocol_continues_with_the_same_text(trio) -> None:
+    messages = [{"role": "user", "content": "Go on."}]
+    form = {"type": "json_schema", "name": "ways", "schema": SCHEMA}
+    protocols = {
+        "/v1/completions": (
+            {"prompt": "Go on.", "max_tokens": 60, "echo": True, "frequency_penalty": 1} | LONG,
+            lambda event: "".join(choice["text"] for choice in event["choices"]),
+        ),
+        "/v1/responses": (
+            {"input": "Go on.", "text": {"format": form}, "temperature": 0},
+            lambda event: event.get("delta", ""),
+        ),
+        "/v1/messages": (
+            {"messages": messages, "max_tokens": 60, "temperature": 0},
+            lambda event: event.get("delta", {}).get("text", ""),
+        ),
+        "/api/chat": (
+            {"messages": messages, "format": SCHEMA, "options": SAMPLED},
+            lambda event: event["message"]["content"],
+        ),
+    }
+
+    def texts(then=lambda: None) -> list[str]:
+        with ExitStack() as stack:
+            streams = [streamed(entry, path, body, stack) for path, (body, _) in protocols.items()]
+            then()
+            readers = (reader for _, reader in protocols.values())
+            return ["".join(map(*each)) for each in zip(readers, streams, strict=True)]
+
+    def kill_both() -> None:
+        poll(lambda: [r["state"] for r in entry.status()["requests"]] == ["decode"] * 4)
+        assert entry.name not in trio.coordinators()
+        for device in others:
+            device.kill()
+        trio.hold.unlink()
+
+    entry, *others = trio.devices
+    undisturbed = texts()
+    with paused(entry):
+        trio.hold.touch()
+        assert texts(kill_both) == undisturbed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("part", ["agent", "engine"])
+def test_a_stuck_member_is_left_out(dated_store, tmp_path, part) -> None:
+    with running(dated_store, tmp_path, "tiny", 2000) as trio:
+        alone = Chat(trio.entry, "a town", **LONG).finish()
+        trio.hold.touch()
+        with closing(Chat(trio.entry, "the sea", **LONG)):
+            chat = Chat(trio.entry, "a town", cache_prompt=False, **LONG)
+            stuck = trio.named(trio.coordinators()[1])
+            os.kill(pid := stuck.status()[part]["pid"], signal.SIGSTOP)
+            try:
+                poll(lambda: trio.coordinators()[1] != stuck.name)
+            finally:
+                os.kill(pid, signal.SIGCONT)
+            with closing(Chat(trio.entry, "a hill", **LONG)):
+                assert stuck.name not in trio.coordinators()
+            trio.hold.unlink()
+            assert chat.finish() == alone
+        assert f"without {stuck.name}: it was silent" in (trio.entry.folder / "log.txt").read_text()
+
+
+@pytest.mark.slow
+def test_the_settings_of_the_asked_device_hold_wherever_it_runs(trio) -> None:
+    entry, other_bits, same_bits = trio.devices
+    paths = [each.folder / "agent.toml" for each in (entry, other_bits)]
+    configs = {path: path.read_text() for path in paths}
+    driver.stop([entry, other_bits])
+    set_engine(entry, "context_tokens = 128\nkl_budget = 0.02")
+    set_engine(other_bits, "kv_cache_bits = 16")
+    trio.start()
+    trio.hold.touch()
+    with paused(entry):
+        chats = [Chat(entry, topic, 500, **LONG) for topic in TOPICS[:2]]
+        trio.hold.unlink()
+        for chat in chats:
+            chat.finish()
+            assert chat.usage["total_tokens"] == 128
+            assert chat.usage["x_coeld"]["wire"]["kl_budget"] == 0.02
+            assert chat.usage["x_coeld"]["coordinator"] == same_bits.name
+    assert "engine.kv_cache_bits" in (entry.folder / "log.txt").read_text()
+    driver.stop([entry, other_bits])
+    for path, text in configs.items():
+        path.write_text(text)
+
+
+@pytest.mark.slow
+def test_an_answer_about_an_image_is_forwarded_and_continued(tmp_path) -> None:
+    store, source = Store(tmp_path / "store"), write_seeing(tmp_path / "seeing", "idefics3")
+    assert main(["model", "add", str(source), "--store", str(store.root)]) == 0
+
+    varied = {"ignore_eos": True, "frequency_penalty": 2}
+
+    def about(image: bytes, **options: Any) -> Chat:
+        url = f"data:image/png;base64,{b64encode(image).decode()}"
+        content = [
+            {"type": "image_url", "image_url": {"url": url}},
+            {"type": "text", "text": "Hm?"},
+        ]
+        messages = [{"role": "user", "content": content}]
+        return Chat(trio.entry, "", 40, messages=messages, **varied, **options)
+
+    with running(store, tmp_path, "seeing", PATIENT_MS) as trio:
+        first, second = (about(image, cache_prompt=False).finish() for image in IMAGES)
+        assert first != second
+        trio.hold.touch()
+        with paused(trio.entry):
+            chat = about(IMAGES[0])
+            trio.named(*trio.coordinators()).kill()
+            trio.hold.unlink()
+            assert chat.finish() == first

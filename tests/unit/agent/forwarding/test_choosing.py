@@ -1,0 +1,79 @@
+"""Which member gets a request: the candidates of simulated swarms, and their order."""
+
+from dataclasses import replace
+
+from coeld.agent.forwarding.choice import by_finish, candidates, outline_of
+from coeld.agent.forwarding.protocol import MemberLoad, can_carry
+from coeld.swarm.sim.device import Spec
+from coeld.swarm.sim.world import MODEL
+from coeld.swarm.summary import Prediction
+from coeld.wire.requests import GenerationRequest, Message, Tool
+from lab.simulation.simulated import World
+
+DEMAND = replace(MODEL, layers=12, top_k=2, lot_bytes=4_000_000, hidden=256).carrying()
+WHOLE = DEMAND.bytes_of(DEMAND.all_lots)
+EQUAL = dict.fromkeys("abc", Prediction(50_000, 100.0))
+IDLE = MemberLoad()
+
+
+def settled(*specs: Spec) -> World:
+    world = World(0, specs, DEMAND)
+    world.start_all()
+    world.run(20)
+    return world
+
+
+def chosen(world: World, left_out=()) -> list[set[str]]:
+    """Return the candidates as each device sees them."""
+    swarms = (node.slots[0].swarm for node in world.nodes())
+    return [{*candidates(swarm, world.layout, (), left_out)} for swarm in swarms]
+
+
+def chat(*texts: str, **fields) -> GenerationRequest:
+    roles = ("system", *("user", "assistant") * len(texts))
+    messages = (Message(role=role, content=text) for role, text in zip(roles, texts, strict=False))
+    return GenerationRequest(messages=tuple(messages), **fields)
+
+
+def test_the_members_of_one_route_agree_on_one_coordinator_and_on_the_next() -> None:
+    world = settled(*[Spec(DEMAND.trunk_bytes + WHOLE // 2)] * 4)
+    for left_out in (), chosen(world)[0]:
+        first, *others = chosen(world, left_out)
+        assert len(first) == 1
+        assert first <= world.layout.holders - {*left_out}
+        assert others == [first] * 3
+
+
+def test_a_slow_device_leaves_its_requests_to_a_fast_one() -> None:
+    world = settled(Spec(2 * WHOLE, 1000), Spec(2 * WHOLE, 16_000))
+    slow, fast = world.devices
+    speeds = candidates(world.device(0).node.slots[0].swarm, world.layout, (), ())
+    assert (
+        by_finish(slow, speeds, dict.fromkeys(speeds, IDLE), outline_of(chat("", "Hi")))[0] == fast
+    )
+
+
+def test_a_tie_stays_and_a_busy_device_passes_it_on() -> None:
+    outline, loads = outline_of(chat("Be brief.", "Hi")), dict.fromkeys("abc", IDLE)
+    assert by_finish("c", EQUAL, loads, outline) == [*"cab"]
+    loads |= {"c": MemberLoad(1), "a": MemberLoad(1, prompt_tokens=500)}
+    assert by_finish("c", EQUAL, loads, outline) == [*"bca"]
+
+
+def test_a_conversation_returns_to_its_cache_unless_the_queue_there_costs_more() -> None:
+    texts = "Be brief.", "word " * 800
+    cached, outline = outline_of(chat(*texts)).kept, outline_of(chat(*texts, "Yes.", "Why?"))
+    assert {*cached} <= {*outline.searched}
+    for requests, first in (0, "b"), (1, "a"):
+        loads = {"a": IDLE, "b": MemberLoad(requests, cached=cached)}
+        assert by_finish("a", EQUAL, loads, outline)[0] == first
+
+
+def test_only_the_same_tenant_finds_a_conversation() -> None:
+    assert not {*outline_of(chat("A", "B")).kept} & {*outline_of(chat("A", "B", tenant=1)).searched}
+    assert not outline_of(chat("A", "B", cache_prompt=False)).searched
+
+
+def test_a_request_that_messagepack_cannot_hold_is_not_forwarded() -> None:
+    assert can_carry(chat("A", "B", seed=2**64 - 1))
+    assert not can_carry(chat("A", "B", tools=(Tool(name="f", parameters={"maximum": 2**64}),)))
