@@ -27,6 +27,12 @@ ACROSS_RELEASES = f"""
     rollback a; ask c; key_remove a k3; key_add a k5 ask; alias c x p2; leave c
     upgrade a; scrub a; ask a
 """
+FORWARDING = f"""
+    {PAIR}; start c; join c a; key_add b k1 ask; model_add b m1
+    ask_during a key_remove a k1; ask_during a switch b m1; ask_during c pause b
+    ask_during a power_cut b; ask_during c stop a; start a; start b; ask_during b upgrade b
+    ask_during a remove a c; ask_during a remove a b
+"""
 FAULTS_OF_PREVIOUS = {
     "accepts the revoked key k1": f"{PAIR}; key_add b k1 owner; remove a b",
     "weight files of tiny": "start a; damage a tiny missing; scrub a",
@@ -53,6 +59,11 @@ def previous() -> Path:
 
 def test_a_short_history(tmp_path: Path) -> None:
     run(parse(SHORT), tmp_path)
+
+
+@pytest.mark.slow
+def test_forwarded_answers_outlive_what_happens_to_other_members(tmp_path: Path) -> None:
+    run(parse(FORWARDING), tmp_path)
 
 
 @pytest.mark.slow

@@ -8,8 +8,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -134,12 +134,20 @@ class Board(FolderHost):
         return self.request("/status")[1]
 
     def over_tcp(self, method: str, path: str, body: Any = None, key: str = "") -> int:
-        """Return the HTTP status. A request with a key comes through a proxy, and so needs it."""
+        """Return the HTTP status."""
+        with self.response(method, path, body, key) as response:
+            return response.status
+
+    @contextmanager
+    def response(
+        self, method: str, path: str, body: Any, key: str
+    ) -> Iterator[http.client.HTTPResponse]:
+        """A request with a key comes through a proxy, and so needs it."""
         headers = {"Authorization": f"Bearer {key}", "X-Forwarded-For": "::1"} if key else {}
         with closing(http.client.HTTPConnection("127.0.0.1", self._api_port, WAIT_S)) as connection:
             connection.request(method, path, body and json.dumps(body), headers)
             with connection.getresponse() as response:
-                return response.status
+                yield response
 
     def _fork(self, name: str, *words: str) -> int:
         (self.root / f"{name}.status").unlink(missing_ok=True)

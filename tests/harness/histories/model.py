@@ -21,6 +21,8 @@ FILES = "swarm", "keys", "access", "identity", "members", "deletions", "aliases"
 FAULTS = "missing", "emptied", "zeroed", "cut", "flipped", "mistyped"
 ACCESS = "key", "token", "member"
 GONE = "gone"
+WITHOUT_EFFECT = "ask", "doctor", "scrub", "damage_weights", "restore", "upgrade", "pause", "switch"
+"""These steps change nothing that the owner has said."""
 
 
 @dataclass(eq=False)
@@ -75,7 +77,7 @@ class Model:
 
     def apply(self, step: str) -> None:
         kind, name, *arguments = step.split()
-        if kind not in ("ask", "doctor", "scrub", "damage_weights", "restore", "upgrade"):
+        if kind not in WITHOUT_EFFECT:
             getattr(self, kind)(self.devices[name], *arguments)
         running = [device for device in self.devices.values() if device.running]
         for device in running * 2:  # the second round spreads what the first has revoked again
@@ -128,10 +130,23 @@ class Model:
         yield from product(["token_add"], self._unused(TOKENS))
         if peers[1:]:
             yield ("damage_weights",)
+            yield from (("ask_during", *step) for step in self._disturbances(device))
         if device.unchecked:
             yield ("rollback",)
         elif not any(peer.unchecked for peer in peers):
             yield from [("upgrade",), ("broken_upgrade",)]
+
+    def _disturbances(self, device: Device) -> Iterator[tuple[str, ...]]:
+        """Yield the steps that may happen while the device forwards its answers."""
+        peers = self.peers(device)
+        for peer in (each for each in peers if each is not device):
+            yield from product(["power_cut", "stop", "pause"], [peer.name])
+            installed = (name for name in MODELS if peer.has(f"model {name} {peer.name}"))
+            yield from product(["switch"], [peer.name], installed)
+        for kind, name in self._revocations(device):
+            yield kind, device.name, name
+        if not any(peer.unchecked for peer in peers):
+            yield "upgrade", device.name
 
     def _revocations(self, device: Device) -> Iterator[tuple[str, ...]]:
         for name in KEYS:
@@ -163,6 +178,9 @@ class Model:
 
     def cut_during(self, device: Device, _writes: str, kind: str, name: str) -> None:
         getattr(self, kind)(device, name)
+
+    def ask_during(self, _device: Device, *step: str) -> None:
+        self.apply(" ".join(step))
 
     def damage(self, device: Device, file: str, _fault: str) -> None:
         device.faults.add(file)

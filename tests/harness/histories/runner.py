@@ -4,6 +4,7 @@
    that knew of a revocation must not accept the key even until it has met the others.
 2. Nothing of the owner's is lost: keys, members, aliases and models are as the model says, once
    the running members have exchanged what they know.
+3. An answer has the same text whichever member computes it, and ends unless its own device stops.
 """
 
 import json
@@ -22,6 +23,7 @@ from lab.models.tiny_gguf import write_tiny_llama
 from tests.harness.damage import damage, overwrite
 from tests.harness.deploy_hosts import BROKEN, deploy, power_off
 from tests.harness.histories.boards import WAIT_S, Board, CommandFailed, ForkServer, eventually
+from tests.harness.histories.client import SteadyClient
 from tests.harness.histories.model import ALIASES, BASE, DEVICES, GONE, MODELS, Device, Model
 
 
@@ -67,6 +69,7 @@ class Runner:
         self._edits: dict[Path, bytes] = {}
         self._backups: dict[Board, bytes] = {}
         self._answers: set[str] = set()
+        self._long_answers: set[str] = set()
         self._version = 1
         first, *others = self.boards.values()
         self.model_add(first, BASE)
@@ -269,6 +272,49 @@ class Runner:
 
         eventually(check)
         assert len(self._answers) == 1, f"the answer has changed: {self._answers}"
+
+    def ask_during(self, board: Board, kind: str, name: str, *arguments: str) -> None:
+        """Perform a step while a client keeps asking. The board is paused, so that it forwards. A
+        key that the step revokes is the client's."""
+        revokes = kind == "key_remove" and self._accepts(board, arguments[0])
+        client = SteadyClient(board, self._keys[arguments[0]] if revokes else "")
+
+        def is_forwarded() -> None:
+            assert client.coordinators.keys() - {board.name}, f"{board.name} forwards nothing"
+
+        def goes_on() -> None:
+            assert client.refusals[401] if revokes else client.coordinators.total() > answers + 1
+
+        self.pause(board)
+        client.start()
+        try:
+            eventually(is_forwarded)
+            getattr(self, kind)(self.boards[name], *arguments)
+            answers = client.coordinators.total()
+            eventually(goes_on)
+        finally:
+            client.finish()
+        for each in {board, self.boards[name]}:
+            if each.running:
+                each.coeld("resume")
+        self._long_answers |= client.texts
+        assert len(self._long_answers) == 1, f"the answer has changed: {self._long_answers}"
+        for text, error in client.broken:
+            assert kind == "upgrade", f"an answer broke off: {error}"
+            assert min(self._long_answers).startswith(text), f"a broken answer differs: {text}"
+
+    def pause(self, board: Board) -> None:
+        board.coeld("pause")
+
+    def switch(self, board: Board, name: str) -> None:
+        """Have the swarm open another model, and close it again."""
+
+        def check() -> None:
+            question = {"model": name, "prompt": "One", "keep_alive": 0, "stream": False}
+            code, reply = board.request("/api/generate", question | {"options": {"num_predict": 8}})
+            assert code == 200, reply
+
+        eventually(check)
 
     def key_add(self, board: Board, name: str, right: str) -> None:
         self._keys[name] = board.coeld("key", "add", name, *["--owner"] * (right == "owner"))
