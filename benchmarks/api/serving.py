@@ -293,8 +293,10 @@ def failover() -> None:
 
 def after_prose(devices: list[Device], count: int, kill: bool) -> list[Answer]:
     """The device that was called most is the one to be killed."""
-    peers, text = devices[0].status()["engine"]["stats"]["peers"], prose(2000)
-    victim = max(devices[1:], key=lambda d: peers.get(d.status()["node"]["me"], {}).get("calls", 0))
+    coordinator, text = driver.coordinator_of(devices[0], devices), prose(2000)
+    peers = coordinator.status()["engine"]["stats"]["peers"]
+    others = (each for each in devices if each is not coordinator)
+    victim = max(others, key=lambda d: peers.get(d.status()["node"]["me"], {}).get("calls", 0))
 
     def ask(topic: str) -> Answer:
         def then(answer: Answer) -> None:
@@ -302,7 +304,7 @@ def after_prose(devices: list[Device], count: int, kill: bool) -> list[Answer]:
                 victim.kill()
 
         prompt = f"{text}\n\nNow write about {topic}."
-        return chat(devices[0], prompt, 48, then, logit_bias=NO_END)
+        return chat(coordinator, prompt, 48, then, logit_bias=NO_END)
 
     return together(ask, count)
 

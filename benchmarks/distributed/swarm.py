@@ -1,7 +1,7 @@
 """A model over several devices in the lab: tokens per second, and where the time goes.
 
 Each device is an encrypted daemon with one core of its own, under time dilation (lab/network).
-All figures are in the devices' virtual time. The first device is asked. Modes:
+All figures are in the devices' virtual time. The coordinator is asked. Modes:
 
     auto      the swarm chooses its layout
     tensor    swarm.spans = false: only tensor parallelism, chosen while the links are a cable's
@@ -193,7 +193,7 @@ def swarm(
     dilation: float = 0,
     engine: str = f"context_tokens = {CONTEXT_TOKENS}\nrequests_max = 16",
 ) -> Iterator[LabDevice]:
-    """The first device of a swarm that has settled and answered once. Without `machines`, one
+    """The coordinator of a swarm that has settled and answered once. Without `machines`, one
     device in real time. `engine` has the lines of that section of their settings."""
     count = max(1, len(machines))
     with (
@@ -216,9 +216,9 @@ def swarm(
             lab.link(a, b, **SETTLING_LINKS[mode])
         with lab.fast_forward():
             wait_quiet(devices)
-            complete(devices[0], request | {"max_tokens": 4})  # opens connections, warms caches
+            usage = complete(devices[0], request | {"max_tokens": 4})  # warms caches
         wire(lab, profile)
-        yield devices[0]
+        yield next(each for each in devices if each.name == usage["coordinator"])
 
 
 def compare(device: LabDevice, alone: LabDevice, request: dict, streams: int, runs: Runs) -> None:

@@ -186,11 +186,13 @@ class Bench:
         self.wait(lambda: all(map(is_ready, self.devices)), "all verdicts are ready", READY_S_MAX)
 
     def owner(self) -> LabDevice:
-        """Returns the peer that the asked device can spare least: it alone holds most, or
-        else it is called most. Raises driver.Failed when it needs nobody."""
+        """Returns the peer that the asked device can spare least: it coordinates, or alone holds
+        most, or else is called most. Raises driver.Failed when it needs nobody."""
         names = self._nodes()
         before = self._calls()
-        transcribe(self.asker, PROMPT, SHORT_TOKENS)
+        coordinator = driver.coordinator_of(self.asker, self.present)
+        if coordinator is not self.asker:
+            return coordinator
         after = self._calls()
 
         def dear(device: LabDevice) -> tuple[int, int]:
@@ -268,7 +270,8 @@ class Bench:
         at = same_chars(transcript.text, self.text)
         if left == "decoder":
             retry = transcribe(self.devices[1], self.prompt, self.tokens)
-            same = not transcript.reason and retry.text == self.text
+            # A forwarded answer outlives the asked device's engine.
+            same = (same or not transcript.reason) and retry.text == self.text
             if retry.error:
                 print(f"asked again elsewhere: {retry.error}", file=sys.stderr, flush=True)
         afterwards = all(

@@ -213,6 +213,12 @@ def stream(
                 yield chunk
 
 
+def coordinator_of(asked: Device, devices: Sequence[Device]) -> Device:
+    """Return the device that coordinates a short answer when this one is asked."""
+    *_, last = stream(asked.socket, "Hi", 8, model=asked.model, cache_prompt=False)
+    return next(each for each in devices if each.name == last["usage"]["x_coeld"]["coordinator"])
+
+
 def print_now(text: str = "") -> None:
     print(text, flush=True)
 

@@ -89,7 +89,7 @@ def test_three_devices_keep_their_pace_while_a_fourth_is_stuck(
         assert (fourth.folder / "stuck").read_text() == "asked"
         assert disturbed.text == undisturbed.text
         assert disturbed.took_s < 1.5 * undisturbed.took_s
-        assert not three[0].status()["engine"]["stats"]["avoided"]
+        assert not any(each.status()["engine"]["stats"]["avoided"] for each in three)
         assert cached_share(three[1], 4) > 0.9
 
         # Removing it discards all that it may have computed, in memory and on disk.

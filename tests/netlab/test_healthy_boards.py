@@ -46,11 +46,13 @@ def assert_nobody_loses_work(folder: Path, monkeypatch, model: str, machine: Mac
     budgets = [round((demand.trunk_bytes + room) / 1e6)] * 4
     options = {"model": model, "machines": [machine] * 4, "key": driver.new_key()}
     with swarm_in_lab(folder, budgets, **options) as devices, devices[0].lab.fast_forward():
-        asked, warm, _, stalled = devices
         driver.wait_quiet(devices)
+        asked, warm = driver.coordinator_of(devices[0], devices), devices[1]
+        stalled = next(each for each in reversed(devices) if each is not asked)
+        others = [each for each in devices if each is not stalled]
         before, expected = asked.status()["node"], transcribe(asked, PROMPT, TOKENS)
         assert all(member["takeover_s"] > 2 * STALL_S for member in before["members"])
-        weights_bytes = [held_bytes(device) for device in devices[:-1]]
+        weights_bytes = [held_bytes(device) for device in others]
 
         def stall(pieces: int) -> None:
             if pieces == 1:
@@ -62,7 +64,7 @@ def assert_nobody_loses_work(folder: Path, monkeypatch, model: str, machine: Mac
         answer = transcribe(asked, PROMPT, TOKENS, stall)
 
         assert (answer.text, answer.reason) == (expected.text, "length")
-        assert sum(map(held_bytes, devices[:-1])) > sum(weights_bytes), "nobody has read ahead"
+        assert sum(map(held_bytes, others)) > sum(weights_bytes), "nobody has read ahead"
         assert warm.status()["sensors"]["heat"]["celsius"] == CELSIUS
         statuses = [device.status() for device in devices]
         calls = [
