@@ -20,6 +20,7 @@ BENCHMARKS = {
     "distributed.swarm": "a model over several devices in the lab (root)",
     "distributed.scaling": "what two and four devices gain over one (root)",
     "distributed.following": "what a layout gains that follows the workload (root)",
+    "distributed.forwarding": "what running each request on the best member gains (root)",
     "distributed.dllama": "the cost of sharing, beside distributed-llama's (root)",
     "distributed.codecs": "what quantized activations gain and cost (root)",
     "distributed.pruning": "prefill speed against KL divergence with pruning by depth (root)",

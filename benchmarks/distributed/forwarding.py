@@ -1,0 +1,195 @@
+"""What it gains that a request runs on the member that finishes it first.
+
+Every device has room for the whole model. The scenes `idle` and `wifi` share four equal devices.
+`lan` has two, of which one is four times slower. A speed is an answer's tokens over the time that
+its client waits, on the devices' clock.
+"""
+
+import argparse
+import json
+import signal
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+from benchmarks.distributed.swarm import ANSWER_S_MAX, TEXT, budget_mb
+from coeld.store.manifest import Manifest
+from coeld.store.store import Store, default_store
+from lab.daemons import driver
+from lab.daemons.lab_swarm import LabDevice, swarm_in_lab, wait_quiet
+from lab.network import Machine, missing
+
+TOPICS = "the sea", "a mountain", "an old town", "a long winter"
+DOCUMENT_CHARS = 1500
+IDLE_S = 20.0
+PAUSE_S = 7.0
+"""After this long, no connection of an earlier request is left, as between a person's turns."""
+WHOLE = "spans = false"
+"""Devices this slow would otherwise form a pipeline, even on Wi-Fi."""
+PATIENT = "call_deadline_ms = 5000"
+"""After a long pass, a slow lab device waits for the lab's clock with the GIL, and seems silent."""
+
+
+class Reply(NamedTuple):
+    text: str
+    took_s: float
+    usage: dict
+
+    @property
+    def speed(self) -> float:
+        return self.usage["completion_tokens"] / self.took_s
+
+    @property
+    def outside_ms(self) -> float:
+        """Return the part of the wait in which no engine computed for it."""
+        ours = self.usage["x_coeld"]
+        return 1000 * (self.took_s - ours["prefill_s"] - ours["decode_s"])
+
+
+def chat(model: Manifest, tokens: int, device: LabDevice, *texts: str) -> Reply:
+    """`texts` are the user's and the assistant's by turns."""
+    roles = ("user", "assistant") * len(texts)
+    body = {
+        "messages": [{"role": r, "content": t} for r, t in zip(roles, texts, strict=False)],
+        "max_tokens": tokens,
+        "temperature": 0,
+        "logit_bias": dict.fromkeys(model.eos_tokens, -100),
+    }
+    began_s = device.now()
+    with closing(driver.UnixConnection(device.socket)) as connection:
+        connection.timeout = ANSWER_S_MAX * device.lab.dilation
+        connection.request("POST", "/v1/chat/completions", json.dumps(body))
+        answer = json.loads(connection.getresponse().read())
+    if "usage" not in answer:
+        log = (device.folder / "log.txt").read_text()[-2000:]
+        raise driver.Failed(f"the answer failed: {answer}\n{log}")
+    text = answer["choices"][0]["message"]["content"]
+    return Reply(text, device.now() - began_s, answer["usage"])
+
+
+@contextmanager
+def swarm(
+    model: Manifest, profile: str, speeds: Sequence[float], dilation: float
+) -> Iterator[list[LabDevice]]:
+    """Start devices, and let each answer once."""
+    budgets, machines = [budget_mb(model, 1, 1) + 200] * len(speeds), [*map(Machine, speeds)]
+    options = {"machines": machines, "key": driver.new_key(), "engine": PATIENT, "swarm": WHOLE}
+    options["dilation"] = dilation
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        swarm_in_lab(Path(folder), budgets, profile, model.name, **options) as devices,
+    ):
+        wait_quiet(devices)
+        print(devices[0].status()["node"]["routes"]["summary"], file=sys.stderr)
+        with devices[0].lab.fast_forward():
+            for device in devices:
+                chat(model, 2, device, "Hello.")
+        clock = devices[0].lab.clock
+        began_s, late_s = clock.now(), clock.late_s()
+        yield devices
+        late_s, took_s = clock.late_s() - late_s, clock.now() - began_s
+        print(f"threads lost {late_s:.1f} s of {took_s:.0f} s to the host", file=sys.stderr)
+
+
+def row(what: str, values: Sequence[float], digits: int = 2) -> None:
+    spread = f" ({min(values):.{digits}f} to {max(values):.{digits}f})" if values[1:] else ""
+    print(f"| {what} | {median(values):.{digits}f}{spread} |", flush=True)
+
+
+def account(what: str, replies: Sequence[Reply]) -> None:
+    for part in "prefill", "decode":
+        row(f"{what}: ms of {part}", [1000 * r.usage["x_coeld"][f"{part}_s"] for r in replies], 0)
+    row(f"{what}: ms beside computing", [each.outside_ms for each in replies], 0)
+
+
+def undisturbed(model: Manifest, devices: list[LabDevice], repeats: int) -> None:
+    lab = devices[0].lab
+
+    def sent_bytes() -> int:
+        return sum(link["bytes"] for link in lab.show().values())
+
+    before = sent_bytes()
+    devices[0].sleep(IDLE_S)
+    row("idle traffic of all devices, bytes a second", [(sent_bytes() - before) / IDLE_S], 0)
+    replies = [chat(model, 2, devices[0], f"Say {number}.") for number in range(3 * repeats)]
+    row("a request that stays: ms beside computing", [each.outside_ms for each in replies], 1)
+
+
+def four_chats(model: Manifest, devices: list[LabDevice], tokens: int, repeats: int) -> None:
+    ask, ratios, alone, together = partial(chat, model, tokens, devices[0]), [], [], []
+    for number in range(repeats):
+        devices[0].sleep(PAUSE_S)
+        alone.append(ask(f"Write story {number} about a forest."))
+        devices[0].sleep(PAUSE_S)
+        with ThreadPoolExecutor(len(TOPICS)) as pool:
+            together += pool.map(ask, (f"Write story {number} about {each}." for each in TOPICS))
+        ratios.append(min(each.speed for each in together[-len(TOPICS) :]) / alone[-1].speed)
+    row("four chats at one address: the slowest over a lone chat", ratios)
+    account("a lone chat", alone)
+    account("one of four", together)
+
+
+def next_turns(model: Manifest, devices: list[LabDevice]) -> None:
+    texts, shares = [f"{TEXT.read_text()[:DOCUMENT_CHARS]}\nSum this up."], []
+    lab, name = devices[0].lab, devices[0].name
+    machine = lab.machines[name]
+    lab.equip(name, Machine(1))  # the first turn is not measured
+    reply = chat(model, 8, devices[0], *texts)
+    lab.equip(name, machine)
+    for device in (*devices[1:], devices[0]):
+        texts += reply.text, "Go on."
+        reply = chat(model, 8, device, *texts)
+        cached_tokens = reply.usage["prompt_tokens_details"]["cached_tokens"]
+        shares.append(100 * cached_tokens / reply.usage["prompt_tokens"])
+    row("the next turn at each member: % cached", shares, 1)
+
+
+def slow_entry(model: Manifest, devices: list[LabDevice], tokens: int, repeats: int) -> None:
+    fast, slow = [], []
+    for number in range(repeats):
+        for device, replies, topic in zip(devices, (fast, slow), TOPICS, strict=False):
+            device.sleep(PAUSE_S)
+            replies.append(chat(model, tokens, device, f"Write story {number} about {topic}."))
+    ratios = [one.speed / other.speed for one, other in zip(slow, fast, strict=True)]
+    row("asking the slow device over asking the fast one", ratios)
+    account("asking the fast one", fast)
+    account("asking the slow one", slow)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="benchmarks/run forwarding", description=__doc__)
+    scenes = ["idle", "wifi", "lan"]
+    parser.add_argument("--scenes", nargs="+", choices=scenes, default=scenes)
+    parser.add_argument("--model", default=driver.GRANITE)
+    parser.add_argument("--speed", type=float, default=0.25, help="of a device, in host cores")
+    parser.add_argument("--tokens", type=int, default=32, help="of an answer")
+    parser.add_argument("--dilation", type=float, default=0, help="raise it on a busy host")
+    parser.add_argument("--repeats", type=int, default=3)
+    arguments = parser.parse_args()
+    if reason := missing():
+        print(f"{reason}.", file=sys.stderr)
+        return 2
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
+    model, speed = Store(default_store()).manifest(arguments.model), arguments.speed
+    print("| | median (range) |\n|---|---|")
+    if {"idle", "wifi"} & {*arguments.scenes}:
+        with swarm(model, "wifi", [speed] * len(TOPICS), arguments.dilation) as devices:
+            if "idle" in arguments.scenes:
+                undisturbed(model, devices, arguments.repeats)
+            if "wifi" in arguments.scenes:
+                four_chats(model, devices, arguments.tokens, arguments.repeats)
+                next_turns(model, devices)
+    if "lan" in arguments.scenes:
+        with swarm(model, "lan", [2 * speed, speed / 2], arguments.dilation) as devices:
+            slow_entry(model, devices, arguments.tokens, arguments.repeats)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
