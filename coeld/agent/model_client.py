@@ -8,13 +8,14 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
+from itertools import chain
 from typing import Final, assert_never
 
 from msgspec import structs
 
 from coeld.agent.engine_requests import PendingRequests, SendCommand, new_id, unexpected
 from coeld.errors import EngineGone, ModelError, NoModel, Starting, Updating
-from coeld.ids import Lot, ModelHash
+from coeld.ids import Lot, ModelHash, NodeId
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotForm
 from coeld.store.store import Store
@@ -90,6 +91,8 @@ class ModelClient:
         whose next version is being opened."""
         self.gpu = GpuStatus()
         self.backend = BackendStatus()
+        self._late: dict[object, tuple[NodeId, ...]] = {}
+        """Maps the engine, and each forwarded request, to the late devices that it waits for."""
 
     @property
     def open_error(self) -> str:
@@ -236,6 +239,12 @@ class ModelClient:
     def emit(self, event: SlotEvent) -> None:
         self._emit_to_node(structs.replace(event, slot=self.index))
 
+    def report_late(self, waiter: object, nodes: tuple[NodeId, ...]) -> None:
+        """Replace the late devices that `waiter` waits for, so that their standbys read ahead."""
+        if nodes != self._late.get(waiter, ()):
+            self._late = {key: some for key, some in (self._late | {waiter: nodes}).items() if some}
+            self.emit(LateReported(tuple(sorted({*chain(*self._late.values())}))))
+
     # The engine
 
     def engine_started(self, address: tuple[str, int]) -> None:
@@ -277,7 +286,7 @@ class ModelClient:
             case events.PruningChanged(state=state):
                 self.emit(PruningReported(state))
             case events.LateChanged(nodes=nodes):
-                self.emit(LateReported(nodes))
+                self.report_late(self, nodes)
             case events.RequestsCounted(counts=counts):
                 self.emit(Used(counts.requests, counts.prompt_tokens, counts.tokens))
             case _:
@@ -337,5 +346,6 @@ class ModelClient:
         if self.model == demand or self._chosen not in (None, demand.model):
             return  # it was asked for twice, or for another one meanwhile
         self._chosen = demand.model
+        self._late.pop(self, None)
         self.model, self.serves = demand, (demand.name, event.context_tokens)
         self.emit(EngineStarted(demand, *self._address))

@@ -266,12 +266,10 @@ def _admitted(ask: GenerationRequest, request: Request) -> Admitted:
 
 
 def _avoid(model: OpenModel, silent: Sequence[NodeId]) -> None:
-    """Use the standbys of these devices at once, except for those that have a grace period."""
-    table = model.board.table
+    """Use the standbys of these devices at once: the entry has waited for them already."""
     for node in silent:
-        if table is not None and node not in table.grace_s:
-            model.scheduler.router.failed(PeerSlow("it is silent", node))
-            model.board.nudge()
+        model.scheduler.router.failed(PeerSlow("it is silent", node))
+        model.board.nudge()
 
 
 @contextmanager

@@ -161,7 +161,7 @@ class PruningReported(SlotEvent, frozen=True):
 
 
 class LateReported(SlotEvent, frozen=True):
-    """The engine is waiting for these devices, and they answer no pings."""
+    """This device is waiting for these others, and they have fallen silent."""
 
     nodes: tuple[NodeId, ...]
 

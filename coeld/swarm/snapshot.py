@@ -81,7 +81,7 @@ class Swarm:
 
     @cached_property
     def late(self) -> frozenset[NodeId]:
-        """Return the devices that some engine is waiting for in vain."""
+        """Return the devices that another is waiting for in vain."""
         return frozenset(node for offer in self.records.values() for node in offer.model.late)
 
     @cached_property

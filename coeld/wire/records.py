@@ -206,7 +206,7 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     graces: Annotated[tuple[Grace, ...], Meta(max_length=LINKS_MAX)] = ()
     """It is the standby of these holders, and has their experts on a slow disk."""
     late: Annotated[tuple[Node, ...], Meta(max_length=LINKS_MAX)] = ()
-    """Its engine is waiting for these holders, and they answer no pings."""
+    """It is waiting for these holders, and they have fallen silent."""
     period: PeriodTotals | None = None
     """It coordinated these answers in its last period, if any."""
     workload: WorkloadSummary | None = None

@@ -45,7 +45,7 @@ class RouteTable(Struct, frozen=True):
     grace_s: Mapping[NodeId, float] = {}
     """These holders may be silent for so long beyond the call deadline."""
     late: frozenset[NodeId] = frozenset()
-    """Some engine gets no answer from these holders, so their standbys read ahead."""
+    """Some device gets no answer from these holders, so their standbys read ahead."""
 
     @property
     def requantized(self) -> tuple[int, ...]:

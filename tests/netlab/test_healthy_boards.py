@@ -7,32 +7,34 @@ import pytest
 
 from coeld.store.store import Store, default_store
 from lab.daemons import driver
-from lab.daemons.lab_swarm import LabDevice, swarm_in_lab, transcribe
+from lab.daemons.lab_swarm import LabDevice, Transcript, swarm_in_lab, transcribe
 from lab.daemons.pi_sensors import PiSensors
 from lab.network import Disk, Machine, missing
 from tests.conftest import GRANITE
 from tests.harness.homes import MODEL, install_model
 
 pytestmark = [pytest.mark.swarm, pytest.mark.skipif(bool(missing()), reason=missing() or "")]
-PROMPT, TOKENS = "Write a long story about a lighthouse keeper.", 60
+PROMPT, TOKENS = "Write a long story about a lighthouse keeper.", 100
 CELSIUS, STALL_S = 78, 2.0
-MEMORY_SHARE = 0.31
-"""Each device has room for this share of the experts, and holds a quarter."""
 
 
 def test_with_a_generated_model(tmp_path: Path, monkeypatch) -> None:
     store = install_model(tmp_path, layers=4, width=16384)
     monkeypatch.setenv("COELD_STORE", str(store.root))
-    assert_nobody_loses_work(tmp_path, monkeypatch, MODEL, Machine(0.5, Disk(1)))
+    assert_nobody_loses_work(tmp_path, monkeypatch, MODEL, Machine(0.5, Disk(1)), 0.325)
 
 
 @pytest.mark.slow
 @pytest.mark.model
 def test_with_granite(granite_store: Store, tmp_path: Path, monkeypatch) -> None:
-    assert_nobody_loses_work(tmp_path, monkeypatch, GRANITE, Machine(0.5, Disk(20)))
+    assert_nobody_loses_work(tmp_path, monkeypatch, GRANITE, Machine(0.5, Disk(20)), 0.31)
 
 
-def assert_nobody_loses_work(folder: Path, monkeypatch, model: str, machine: Machine) -> None:
+def assert_nobody_loses_work(
+    folder: Path, monkeypatch, model: str, machine: Machine, memory_share: float
+) -> None:
+    """Each device holds a quarter of the experts. Its `memory_share` of them leaves room for the
+    attention of its standby lots, and for an expert pool."""
     board, command = PiSensors(folder / "board", CELSIUS), LabDevice.command
     monkeypatch.setenv("PYTHONPATH", str(driver.ROOT))
     monkeypatch.setattr(
@@ -42,29 +44,24 @@ def assert_nobody_loses_work(folder: Path, monkeypatch, model: str, machine: Mac
     )
     demand = Store(default_store()).manifest(model).demand()
     lots = demand.all_lots.bit_count()
-    room = lots * (MEMORY_SHARE * demand.lot_bytes + demand.carried_bytes / 4)
+    room = lots * (memory_share * demand.lot_bytes + demand.carried_bytes / 4)
     budgets = [round((demand.trunk_bytes + room) / 1e6)] * 4
     options = {"model": model, "machines": [machine] * 4, "key": driver.new_key()}
     with swarm_in_lab(folder, budgets, **options) as devices, devices[0].lab.fast_forward():
         driver.wait_quiet(devices)
-        asked, warm = driver.coordinator_of(devices[0], devices), devices[1]
-        stalled = next(each for each in reversed(devices) if each is not asked)
-        others = [each for each in devices if each is not stalled]
+        coordinator, warm = driver.coordinator_of(devices[0], devices), devices[1]
+        asked, *_, rank = (each for each in devices if each is not coordinator)
         before, expected = asked.status()["node"], transcribe(asked, PROMPT, TOKENS)
         assert all(member["takeover_s"] > 2 * STALL_S for member in before["members"])
-        weights_bytes = [held_bytes(device) for device in others]
 
-        def stall(pieces: int) -> None:
-            if pieces == 1:
-                with asked.lab.dilated(asked.lab.dilation):
-                    stalled.signal(signal.SIGSTOP)
-                    asked.sleep(STALL_S)
-                    stalled.signal(signal.SIGCONT)
+        at_rest_bytes = held_bytes(devices)
+        for stalled in rank, coordinator:
+            wait_for_empty_pools(devices, at_rest_bytes)
+            answer, after_stall_bytes = answer_with_a_stall(asked, stalled, devices)
+            assert (answer.text, answer.reason) == (expected.text, "length")
+            assert after_stall_bytes > at_rest_bytes, "nobody has read ahead"
 
-        answer = transcribe(asked, PROMPT, TOKENS, stall)
-
-        assert (answer.text, answer.reason) == (expected.text, "length")
-        assert sum(map(held_bytes, others)) > sum(weights_bytes), "nobody has read ahead"
+        assert "continues without" not in (asked.folder / "log.txt").read_text()
         assert warm.status()["sensors"]["heat"]["celsius"] == CELSIUS
         statuses = [device.status() for device in devices]
         calls = [
@@ -77,5 +74,29 @@ def assert_nobody_loses_work(folder: Path, monkeypatch, model: str, machine: Mac
             assert len({member["kernel_mb_per_s"] for member in status["node"]["members"]}) == 1
 
 
-def held_bytes(device: LabDevice) -> int:
-    return device.status()["engine"]["stats"]["offload"]["in_memory_bytes"]
+def answer_with_a_stall(
+    asked: LabDevice, stalled: LabDevice, devices: list[LabDevice]
+) -> tuple[Transcript, int]:
+    """Also return the bytes of experts that all have in memory when the stall ends."""
+    held = []
+
+    def stall(pieces: int) -> None:
+        if pieces == 1:
+            with asked.lab.dilated(asked.lab.dilation):
+                stalled.signal(signal.SIGSTOP)
+                asked.sleep(STALL_S)
+                stalled.signal(signal.SIGCONT)
+                held.append(held_bytes(devices))
+
+    return transcribe(asked, PROMPT, TOKENS, stall), held[0]
+
+
+def wait_for_empty_pools(devices: list[LabDevice], at_rest_bytes: int) -> None:
+    end_s = devices[0].now() + driver.QUIET_S_MAX
+    while held_bytes(devices) > at_rest_bytes:
+        assert devices[0].now() < end_s, "what was read ahead stays in memory"
+        devices[0].sleep(0.5)
+
+
+def held_bytes(devices: list[LabDevice]) -> int:
+    return sum(each.status()["engine"]["stats"]["offload"]["in_memory_bytes"] for each in devices)

@@ -20,7 +20,7 @@ from coeld.agent.forwarding import protocol
 from coeld.agent.forwarding.choice import RequestOutline, by_finish, candidates, outline_of
 from coeld.agent.forwarding.continuation import Continuation
 from coeld.agent.forwarding.ledger import Ledger
-from coeld.agent.forwarding.members import MemberCalls
+from coeld.agent.forwarding.members import GracePeriod, MemberCalls
 from coeld.agent.forwarding.protocol import ForwardedRequest, LoadQuery, MemberLoad
 from coeld.agent.http_client import HttpPeer
 from coeld.agent.model_client import ModelClient
@@ -221,7 +221,7 @@ class Forwarder:
             job.on_assigned(self._node.perception.name_of(coordinator))
             bits, kept = self.kv_bits(job.model), job.outline.kept
             order = ForwardedRequest(job.model.model, bits, ask, tokens, kept)
-            events = self._remote_events(coordinator, order)
+            events = self._remote_events(job.client, coordinator, order)
         with self.ledger.assigned(self.me, coordinator, tokens) as assignment:
             async with contextlib.aclosing(events):
                 async for event in events:
@@ -231,9 +231,15 @@ class Forwarder:
                     yield event
 
     async def _remote_events(
-        self, coordinator: NodeId, order: ForwardedRequest
+        self, client: ModelClient, coordinator: NodeId, order: ForwardedRequest
     ) -> AsyncGenerator[AnswerEvent, None]:
-        frames = self.members.frames(coordinator, protocol.encode(order))
+        def on_late(is_late: bool) -> None:
+            client.report_late(on_late, (coordinator,) if is_late else ())
+
+        placement = self._node.slots[client.index].placement
+        grace_s = placement.table.grace_s.get(coordinator, 0.0) if placement else 0.0
+        grace = GracePeriod(grace_s, on_late)
+        frames = self.members.frames(coordinator, protocol.encode(order), grace)
         async with contextlib.aclosing(frames):
             async for frame in frames:
                 for event in frame:

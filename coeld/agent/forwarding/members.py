@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncGenerator, Callable, Collection, Coroutine
+from collections.abc import AsyncGenerator, Callable, Collection, Coroutine, Iterator
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
@@ -45,6 +45,16 @@ class _Kept(NamedTuple):
     made_for: object
     """This is the member's address and the TLS context, which changes with the swarm's key."""
     expiry: asyncio.TimerHandle
+
+
+class GracePeriod(NamedTuple):
+    """Extends the deadline for one member; see coeld.swarm.update.grace."""
+
+    seconds: float = 0.0
+    on_late: Callable[[bool], None] = lambda _is_late: None
+
+
+NO_GRACE: Final = GracePeriod()
 
 
 class MemberCalls:
@@ -112,15 +122,19 @@ class MemberCalls:
                 group.create_task(ask(node), name="member-load")
         return found
 
-    async def frames(self, node: NodeId, body: bytes) -> AsyncGenerator[Frame, None]:
+    async def frames(
+        self, node: NodeId, body: bytes, grace: GracePeriod
+    ) -> AsyncGenerator[Frame, None]:
         """Send a ForwardedRequest, and yield its frames. Closing cancels it. Raises PeerError."""
         peer, received = self._at(node), bytearray()
         key = peer.tls()
         try:
             with contextlib.closing(self._connection(node, peer)) as connection:
-                await self._in_time(connection.stream(self._target(protocol.GENERATE_PATH), body))
+                target = self._target(protocol.GENERATE_PATH)
+                await self._in_time(connection.stream(target, body), grace)
                 del body
-                while data := await self._next_bytes(node, connection):
+                while data := await self._next_bytes(node, connection, grace):
+                    grace.on_late(False)
                     if peer.tls() is not key:  # it may be the member that was removed
                         raise PeerGone("the swarm has changed its key")
                     received += data
@@ -128,6 +142,8 @@ class MemberCalls:
                         yield frame
         except (OSError, ValueError, FetchFailed) as exc:
             raise PeerGone(str(exc) or type(exc).__name__) from exc
+        finally:
+            grace.on_late(False)
 
     def share_recall(self, event: ShareRecall) -> None:
         """Deliver the entries in the background."""
@@ -186,19 +202,21 @@ class MemberCalls:
 
     # The deadline passes in steps, so that a stall of this device counts as only one of them.
 
-    async def _in_time(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _in_time(self, work: Coroutine[Any, Any, T], grace: GracePeriod = NO_GRACE) -> T:
         """Raises PeerSlow, and what `work` does."""
 
         async def deadline() -> None:
-            for _ in range(protocol.BEATS_PER_DEADLINE):
+            for _ in self._steps(grace):
                 await asyncio.sleep(self.deadline_s / protocol.BEATS_PER_DEADLINE)
-            raise self._silence()
+            raise self._silence(grace)
 
         return cast(T, await run_until(deadline(), work))
 
-    async def _next_bytes(self, node: NodeId, connection: HttpConnection) -> bytes:
+    async def _next_bytes(
+        self, node: NodeId, connection: HttpConnection, grace: GracePeriod
+    ) -> bytes:
         """Raises PeerError, OSError, FetchFailed."""
-        for step in range(protocol.BEATS_PER_DEADLINE):
+        for step in self._steps(grace):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self.deadline_s / protocol.BEATS_PER_DEADLINE):
                     return await connection.next_bytes()
@@ -206,7 +224,15 @@ class MemberCalls:
                 self._doubt(node)
             if step and connection.is_on_old_path:
                 raise PeerGone("the network path to it has changed")
-        raise self._silence()
+        raise self._silence(grace)
 
-    def _silence(self) -> PeerSlow:
-        return PeerSlow(f"it was silent for {self.deadline_s:g} s")
+    def _steps(self, grace: GracePeriod) -> Iterator[int]:
+        """Yield the steps of one wait. A member with a grace period is late after two."""
+        beats = protocol.BEATS_PER_DEADLINE
+        for step in range(round(beats * (1 + grace.seconds / self.deadline_s))):
+            if step == 2 and grace.seconds:
+                grace.on_late(True)
+            yield step
+
+    def _silence(self, grace: GracePeriod) -> PeerSlow:
+        return PeerSlow(f"it was silent for {self.deadline_s + grace.seconds:g} s")
