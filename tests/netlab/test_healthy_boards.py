@@ -13,7 +13,11 @@ from lab.network import Disk, Machine, missing
 from tests.conftest import GRANITE
 from tests.harness.homes import MODEL, install_model
 
-pytestmark = [pytest.mark.swarm, pytest.mark.skipif(bool(missing()), reason=missing() or "")]
+pytestmark = [
+    pytest.mark.swarm,
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(missing()), reason=missing() or ""),
+]
 PROMPT, TOKENS = "Write a long story about a lighthouse keeper.", 100
 CELSIUS, STALL_S = 78, 2.0
 
@@ -24,7 +28,6 @@ def test_with_a_generated_model(tmp_path: Path, monkeypatch) -> None:
     assert_nobody_loses_work(tmp_path, monkeypatch, MODEL, Machine(0.5, Disk(1)), 0.325)
 
 
-@pytest.mark.slow
 @pytest.mark.model
 def test_with_granite(granite_store: Store, tmp_path: Path, monkeypatch) -> None:
     assert_nobody_loses_work(tmp_path, monkeypatch, GRANITE, Machine(0.5, Disk(20)), 0.31)
@@ -82,13 +85,13 @@ def answer_with_a_stall(
 
     def stall(pieces: int) -> None:
         if pieces == 1:
-            with asked.lab.dilated(asked.lab.dilation):
-                stalled.signal(signal.SIGSTOP)
-                asked.sleep(STALL_S)
-                stalled.signal(signal.SIGCONT)
-                held.append(held_bytes(devices))
+            stalled.signal(signal.SIGSTOP)
+            asked.sleep(STALL_S)
+            stalled.signal(signal.SIGCONT)
+            held.append(held_bytes(devices))
 
-    return transcribe(asked, PROMPT, TOKENS, stall), held[0]
+    with asked.lab.dilated(asked.lab.dilation):  # the devices then leave this process a core
+        return transcribe(asked, PROMPT, TOKENS, stall), held[0]
 
 
 def wait_for_empty_pools(devices: list[LabDevice], at_rest_bytes: int) -> None:

@@ -1,6 +1,7 @@
 """A silent peer with a grace period is reported as late, and its standby reads ahead."""
 
 import queue
+import signal
 import threading
 
 import pytest
@@ -20,6 +21,7 @@ from lab.engines.span_devices import (
     following,
     table,
 )
+from tests.harness.engine import swarm_with_table
 
 CALL_DEADLINE_S = 0.2
 
@@ -97,3 +99,20 @@ def test_lots_that_become_cold_while_their_holder_is_late_are_read_too(device) -
     asked.follow(replace(routes, layout=layout, late=frozenset([B])))
     asked.model.load(HIGH, LotForm.COLD)
     assert becomes(lambda: asked.model.offloader.pool.present.sum() >= len(HIGH))
+
+
+def test_an_engine_reports_a_frozen_peer_as_late_and_waits_for_it(tiny, tiny_store) -> None:
+    routes, engines = swarm_with_table(tiny_store.root, tiny, {A: LOW, B: HIGH})
+    asked, frozen = engines.values()
+    try:
+        for each in asked, frozen:
+            each.follow(replace(routes, grace_s={A: DEADLINE_S, B: DEADLINE_S}))
+        frozen.process.send_signal(signal.SIGSTOP)
+        asked.generate("stalled")
+        assert asked.hear("late", "call_failed", "done")["nodes"] == [B]
+        frozen.process.send_signal(signal.SIGCONT)
+        assert asked.hear("call_failed", "error", "done")["ev"] == "done"
+    finally:
+        frozen.process.send_signal(signal.SIGCONT)
+        for each in asked, frozen:
+            each.close()
