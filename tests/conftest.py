@@ -1,5 +1,6 @@
 """Shared fixtures: a tiny imported model for every test, the real one where it is installed."""
 
+import gc
 import logging
 import os
 import signal
@@ -50,6 +51,17 @@ QUICK = (
 GRANITE_FIXTURES = {"granite_store", "family"}
 WITHOUT_DAEMONS_ENVIRONMENT = {"PYTHONASYNCIODEBUG": "1", "OPENBLAS_NUM_THREADS": "1"}
 """Daemons get neither: they run as users have them, and debug mode makes them five times slower."""
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Thousands of collected tests would make every garbage collection slow."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)

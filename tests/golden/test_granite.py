@@ -51,7 +51,7 @@ def opened(store: Store, way: str) -> OpenModel:
     return model
 
 
-@pytest.mark.parametrize("way", ["onnxruntime", "as CUDA"])
+@pytest.mark.parametrize("way", ["onnxruntime", pytest.param("as CUDA", marks=pytest.mark.slow)])
 def test_the_first_logits_agree_in_onnx_runtime(granite_store: Store, way: str) -> None:
     model = opened(granite_store, way)
     with closing(model.gpu):
