@@ -2,6 +2,10 @@
 
 A budget's experts are fixed by short prompts, so that a growing conversation keeps its cached
 pages. Attention gets what these experts leave of the budget on the long prompt.
+
+Each query head keeps the pages above a threshold. Keeping a fixed share of the weight read more
+pages for the same error, and adding the sampled tokens' result for the skipped pages removed only a
+fifth of the error.
 """
 
 from collections.abc import Mapping

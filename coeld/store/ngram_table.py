@@ -6,6 +6,8 @@ memory and is read at random, so it is stored in pages that can be verified one 
     page   whole rows in a ggml type, zeros, and a little-endian crc32 of both, seeded with the
            page's number in the table
     part   a blob of consecutive pages; devices fetch and delete whole parts
+
+Verifying all of it in advance would delay each start by minutes on a memory card.
 """
 
 from typing import Annotated, Final

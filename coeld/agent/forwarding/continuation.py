@@ -2,7 +2,8 @@
 
 A later coordinator gets the same seed, date, limits and KL budget as the first, and the
 tokens whose output the client has. It passes them through its sampler, grammar and parser without
-sending anything, so it goes on with the same text, also within reasoning or a tool call.
+sending anything, so it goes on with the same text, also within reasoning or a tool call. The
+answer's text would restore neither the sampler nor a grammar, and tokenizes differently.
 """
 
 from msgspec.structs import replace

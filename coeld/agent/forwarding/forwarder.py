@@ -1,7 +1,8 @@
 """The entry's end of forwarding: chooses a coordinator, and another one if that fails.
 
 Other members are asked for their load only if their answers could change the choice. So a request
-that stays here, or that goes to the one coordinator of a group, waits for nobody.
+that stays here, or that goes to the one coordinator of a group, waits for nobody. Gossiped
+loads would be stale, and would wake every device for every request.
 """
 
 import asyncio

@@ -4,7 +4,7 @@ Boards stall for a second or two, and a failover that must read experts from a m
 far longer. So the holder gets a *grace period*, in which its standbys read those experts ahead. The
 period ends while they are still reading what a failover needs, so it adds nothing to the pause if
 the holder is really gone. A standby that has its experts in memory, or no memory to read them into,
-asks for none.
+asks for none. A longer deadline for all would instead lengthen every pause after a pulled plug.
 """
 
 from typing import Final
