@@ -245,7 +245,7 @@ class Slot:
         if (missing_bytes := auction.missing_bytes) and not state.table.missing_bytes:
             missing = f"{max(1, round(missing_bytes / 1e6)):,} MB of memory are missing"
             self._out.append(Report(f"{state.demand.name} does not fit: {missing}"))
-        if auction.round and (winner := auction.outcome):
+        if auction.round and (winner := auction.winner) and winner is auction.best:
             if state.logged_winner != (winner.generation, winner.primary):
                 self._out.append(Report(round_summary(swarm, winner, len(auction.round.bids))))
             state.logged_winner = winner.generation, winner.primary
