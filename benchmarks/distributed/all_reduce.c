@@ -5,6 +5,7 @@
 #include <dlfcn.h>
 #include <pthread.h>
 #include <sched.h>
+#include <semaphore.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
@@ -90,8 +91,18 @@ static struct {
     _Atomic int64_t began_ns;    /* when the rank began to send what has yet to be answered */
     _Atomic int64_t answered_ns; /* when the last peer began to send its answer */
     _Atomic int running;
+    sem_t asked;
     pthread_t thread;
 } peers;
+
+/* The fourth word of a tag has the number of bytes that follow it. */
+static ssize_t receive_message(int socket, char *to)
+{
+    uint32_t bytes;
+    REAL(RTLD_NEXT, recv)(socket, to, TAG_BYTES, MSG_WAITALL);
+    memcpy(&bytes, to + 3 * sizeof bytes, sizeof bytes);
+    return TAG_BYTES + REAL(RTLD_NEXT, recv)(socket, to + TAG_BYTES, bytes, MSG_WAITALL);
+}
 
 /* The last answer comes `wait_ns` after the rank began to send, and the others `wire_ns` apart. */
 static void answer(int64_t began_ns)
@@ -99,7 +110,7 @@ static void answer(int64_t began_ns)
     static char messages[PEERS][MESSAGE_BYTES_MAX];
     ssize_t size = 0;
     for (int i = 0; i < PEERS; i++) {
-        size = REAL(RTLD_NEXT, recv)(peers.sockets[i], messages[i], MESSAGE_BYTES_MAX, 0);
+        size = receive_message(peers.sockets[i], messages[i]);
         if (!REAL(kernels, seal_decrypt)(peers.seals[i], 0, messages[i], TAG_BYTES, size) ||
             !REAL(kernels, seal_encrypt)(peers.seals[i], messages[i], TAG_BYTES, size))
             abort();
@@ -119,9 +130,8 @@ static void *serve(void *unused)
     CPU_ZERO(&cores);
     CPU_SET(peers.core, &cores);
     sched_setaffinity(0, sizeof cores, &cores);
-    for (int64_t seen_ns = 0; peers.running;)
-        if (peers.began_ns != seen_ns)
-            answer(seen_ns = peers.began_ns);
+    while (sem_wait(&peers.asked) == 0 && peers.running)
+        answer(peers.began_ns);
     return unused;
 }
 
@@ -132,11 +142,11 @@ void add_peer(int index, int socket, const unsigned char *key)
     peers.seals[index] = REAL(kernels, seal_new)(key, 0, index + 1);
 }
 
-/* They spin on that core until `stop_peers`. */
+/* They use that core from the end of the rank's sends to their last answer. */
 void start_peers(int core, int64_t wait_ns, int64_t wire_ns)
 {
     peers.core = core, peers.wait_ns = wait_ns, peers.wire_ns = wire_ns;
-    peers.began_ns = 0;
+    sem_init(&peers.asked, 0, 0);
     peers.running = 1;
     pthread_create(&peers.thread, NULL, serve, NULL);
 }
@@ -144,6 +154,7 @@ void start_peers(int core, int64_t wait_ns, int64_t wire_ns)
 void stop_peers(void)
 {
     peers.running = 0;
+    sem_post(&peers.asked);
     pthread_join(peers.thread, NULL);
 }
 
@@ -152,15 +163,16 @@ void stop_peers(void)
 struct {
     int64_t part, begin_ns, end_ns;
 } events[EVENTS_MAX];
-int64_t event_count;
+_Atomic int64_t event_count;
 
 static void note(int64_t part, int64_t begin_ns, int64_t end_ns)
 {
-    if (event_count < EVENTS_MAX) {
-        events[event_count].part = part;
-        events[event_count].begin_ns = begin_ns;
-        events[event_count++].end_ns = end_ns;
-    }
+    const int64_t at = event_count++;
+    if (at >= EVENTS_MAX)
+        abort();
+    events[at].part = part;
+    events[at].begin_ns = begin_ns;
+    events[at].end_ns = end_ns;
 }
 
 #define TIMED(part, call)                                                                          \
@@ -180,6 +192,7 @@ void coeld_send_sums(void *group, int64_t to, const double *sums, int64_t first,
     if (peers.running) {
         note(SEND_SUMS, began_ns, now_ns());
         peers.began_ns = began_ns;
+        sem_post(&peers.asked);
     }
 }
 

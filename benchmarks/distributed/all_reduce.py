@@ -4,7 +4,7 @@ The lab's devices share a core, so it shows neither. This needs two cores and no
 
     account  one encrypted rank of four in Qwen3-30B-A3B's shape, with three simulated peers on
              another core over TCP: the processor time on an all-reduce's critical path, which is
-             all of sending, and all that follows the last peer's send
+             all of sending, and all that follows the last peer's send; with one thread and two
     rank     the decode of that rank, with one thread and with two, if each all-reduce waits
              --wait-us; its peers are timers
     daemons  Granite on two encrypted daemons with a core each: decode, prefill, and their processor
@@ -105,6 +105,11 @@ def measure_rank(scene: str, threads: int, peers: str, args: argparse.Namespace)
             decode(WARM_UP_TOKENS)
         report(scene, by_turns(args.rounds, [partial(rank_turn, decode) for decode in ranks]))
         print(f"{scene}: {ranks[0](1)['choice']}", file=sys.stderr)
+
+
+def account(args: argparse.Namespace) -> None:
+    measure_rank("critical path, one thread", 1, "tcp", args)
+    measure_rank("critical path, two threads", 2, "tcp", args)
 
 
 def ranks(args: argparse.Namespace) -> None:
@@ -209,7 +214,7 @@ def measure_daemons(scene: str, cores: list[int], args: argparse.Namespace) -> N
 
 def main() -> int:
     scenes = {
-        "account": partial(measure_rank, "critical path", 1, "tcp"),
+        "account": account,
         "rank": ranks,
         "daemons": partial(measure_daemons, "two daemons", [0, -1]),
         "shared": partial(measure_daemons, "two daemons on one core", [-1, -1]),

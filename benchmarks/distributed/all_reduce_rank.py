@@ -15,6 +15,7 @@ import time
 from contextlib import ExitStack, contextmanager, nullcontext
 from enum import IntEnum
 from itertools import pairwise
+from pathlib import Path
 from statistics import median
 
 import msgspec
@@ -112,13 +113,14 @@ def running_peers(core: int, wait_ns: int):
 def critical_path_us(events: np.ndarray) -> dict[str, float]:
     """Divide one all-reduce's critical path: all of sending, and all that follows when the last
     peer begins to send. The path has three sends, so that peer's counts in place of the rank's
-    last. Whatever it takes beyond that is the cost of waking the rank."""
+    last. Whatever it takes beyond that is the cost of waking the rank. Sends may overlap."""
     part, begin, end = events.T
-    sends = (end - begin)[part == Part.SEND] / 1000
+    sends = events[part == Part.SEND, 1:] / 1000
     sending = np.isin(part, [Part.SEND_SUMS, Part.PACK, Part.ENCRYPT, Part.SEND])
     begin = np.where(sending, begin, np.maximum(begin, end[-1]))
     us = np.bincount(part, np.maximum(0, end - begin), len(Part)) / 1000
-    total = us[Part.SEND_SUMS] + us[Part.TAKE_SUMS] - sends[-1]
+    us[Part.SEND] = sends.max() - sends.min()
+    total = us[Part.SEND_SUMS] + us[Part.TAKE_SUMS] - (sends[-1, 1] - sends[-1, 0])
     parts = {each.name.lower(): us[each] for each in Part if each >= Part.PACK}
     return parts | {"waking and poll": total - sum(parts.values()), "total": total}
 
@@ -132,6 +134,16 @@ def logged_parts_us() -> dict[str, float]:
     return {name: median(path[name] for path in paths) for name in paths[0]}
 
 
+def share_core_with_peers(cores: list[int]) -> None:
+    """Give the calling thread the first core. The pool's worker gets the last, but only while the
+    peers do not need it."""
+    os.sched_setaffinity(0, cores[:1])
+    for thread in Path("/proc/self/task").iterdir():
+        if (thread / "comm").read_text() == "engine.kernels\n":
+            os.sched_setaffinity(int(thread.name), cores[-1:])
+            os.sched_setscheduler(int(thread.name), os.SCHED_IDLE, os.sched_param(0))
+
+
 def main(name: str, threads: str, wait_us: str, peers: str) -> None:
     cores, wait_ns, tcp = sorted(os.sched_getaffinity(0)), 1000 * int(wait_us), peers == "tcp"
     os.sched_setaffinity(0, cores[: int(threads)])
@@ -139,6 +151,7 @@ def main(name: str, threads: str, wait_us: str, peers: str) -> None:
     group = SimulatedGroup(name, int(threads), encrypted=tcp)
     with ExitStack() as opened:
         if tcp:
+            share_core_with_peers(cores)
             group.connect(connect_peers(opened))
         else:
             group.connect([SHIM.new_echo(ctypes.c_int64(wait_ns)) for _ in range(RANKS - 1)])

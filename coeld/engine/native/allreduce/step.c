@@ -61,18 +61,47 @@ static void queue_piece(Group *group, int64_t first, int64_t count, int64_t byte
         fail(group, me, GONE);
 }
 
-/* Send what can be without waiting; whether more is left. */
-static int hand_out(Group *group, Member *other)
+/* Send what can be without waiting. Returns the bytes, or -1 if the peer is gone. Any thread may call this. */
+static int64_t send_rest(const Group *group, const Member *other)
 {
     if (other->wire < 0 || other->sent == other->until)
         return 0;
     const char *rest = group->members[group->me].buffer + other->sent;
-    const int64_t some = wire_send(other->wire, rest, (size_t)(other->until - other->sent));
-    if (some < 0)
+    return wire_send(other->wire, rest, (size_t)(other->until - other->sent));
+}
+
+/* Record a result of `send_rest`. Returns whether more is left to send. */
+static int record_sent(Group *group, Member *other, int64_t bytes)
+{
+    if (bytes < 0)
         fail(group, other, GONE);
     else
-        other->sent += some, group->sent_bytes += some;
-    return other->sent < other->until;
+        other->sent += bytes, group->sent_bytes += bytes;
+    return other->wire >= 0 && other->sent < other->until;
+}
+
+/* Each rank begins with another peer, so that no port of the switch gets all messages at once. */
+static Member *nth_peer(Group *group, int64_t n) { return &group->members[(group->me + 1 + n) % group->count]; }
+
+typedef struct {
+    Group *group;
+    int64_t bytes[GROUP_MAX];
+} Sends;
+
+static void send_task(void *data, size_t peer)
+{
+    Sends *sends = data;
+    sends->bytes[peer] = send_rest(sends->group, nth_peer(sends->group, (int64_t)peer));
+}
+
+/* The pool's threads take one peer each: in decode, the kernel's TCP stack is most of an all-reduce's work. */
+static void send_to_peers(Group *group)
+{
+    const Team team = coeld_team(NULL);
+    Sends sends = {group};
+    team.share(&team, send_task, (size_t)group->count - 1, &sends);
+    for (int64_t peer = 0; peer < group->count - 1; peer++)
+        record_sent(group, nth_peer(group, peer), sends.bytes[peer]);
 }
 
 /* Where the pieces of an exchange go. */
@@ -140,7 +169,7 @@ static void trade(Exchange *exchange)
         Member *other = &group->members[i];
         struct pollfd *polled = &exchange->polled[i];
         if (polled->revents) {
-            const int out = hand_out(group, other);
+            const int out = record_sent(group, other, send_rest(group, other));
             const int in = take_in(group, other, exchange->sink, polled->fd >= 0);
             const short wanted = (short)(out * POLLOUT | in * POLLIN);
             *polled = (struct pollfd){wanted ? wire_socket(other->wire) : -1, wanted, 0};
@@ -224,12 +253,12 @@ void coeld_send_sums(Group *group, int64_t to, const double *sums, int64_t first
     if (to != EVERY_RANK)
         group->members[to].sent = me->have;
     queue_piece(group, first, stop - first, coeld_pack(sums + first, stop - first, coeld_message(group), tightly));
-    for (int64_t i = 1; i < group->count; i++) { /* each to another one first, so that no port gets all at once */
-        Member *other = &group->members[(group->me + i) % group->count];
+    for (int64_t peer = 0; peer < group->count - 1; peer++) {
+        Member *other = nth_peer(group, peer);
         if (to == EVERY_RANK || other == &group->members[to])
             other->until = me->have, group->values += stop - first;
-        hand_out(group, other);
     }
+    send_to_peers(group);
 }
 
 void coeld_take_sums(Group *group, uint64_t working, double *sums, int64_t first, int64_t stop)

@@ -9,8 +9,9 @@ from msgspec import to_builtins
 from coeld.engine.distributed import waits
 from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.waits import SLEEP, WAITS, PassTime, TrialSchedule, WaitTuner
+from coeld.engine.native import set_threads
 from coeld.ui.bench_swarm import describe_wait
-from lab.engines.span_devices import HIGH, LOW, A, B, gathered
+from lab.engines.span_devices import HIGH, LOTS, LOW, A, B, C, D, gathered
 
 ROUND = [*range(len(WAITS))]
 
@@ -102,3 +103,16 @@ def test_all_ranks_take_part_in_trials_unless_they_have_a_quota(
         assert (stats.has_cpu_quota, stats.rounds > 0) == (bool(quota), not quota)
         assert ("CPU quota" if quota else "spinning ×") in describe_wait(to_builtins(stats))[-1]
     assert used[0][1:16] == used[1][1:16]
+
+
+def test_idle_threads_that_send_and_load_change_no_token(device, expected) -> None:
+    quarters = ([lot for lot in LOTS if lot.expert // 2 == number] for number in range(4))
+    nodes = zip((A, B, C, D), quarters, strict=True)
+    leader, *_ = gathered([device(node, lots=lots) for node, lots in nodes])
+    set_threads(3)
+    try:
+        assert leader.answer() == expected
+    finally:
+        set_threads(1)
+    assert leader.model.local.waits.stats().rounds > 0
+    assert not leader.failed
