@@ -74,6 +74,12 @@ def test_the_model_answers_at_one_address_with_a_key(network: Lan) -> None:
     first.type(*commands("If something fails"))
 
 
+def test_the_readmes_question_is_answered_through_each_socket(network: Lan) -> None:
+    *_, ask = lan.commands("../README.md", "coeld")
+    for board in network.boards:
+        assert '"choices"' in board.type(ask)
+
+
 def test_the_switch_alone_carries_the_swarm(network: Lan) -> None:
     first, second = network.boards
     for board in network.boards:
