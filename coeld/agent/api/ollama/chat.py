@@ -206,14 +206,14 @@ class OllamaGenerate(Ollama):
 def _messages(turns: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     """Messages with the role `thinking` (Continue sends them) become the reasoning of the
     assistant message that follows."""
-    thought = ""
+    thoughts: list[str] = []
     for message in map(_message, turns):
         role = message.get("role")
         if role == "thinking" and isinstance(message["content"], str):
-            thought = paragraphs([thought, message["content"]])
+            thoughts.append(message["content"])
             continue
+        thought, thoughts = paragraphs(thoughts), []
         yield {"reasoning": thought} | message if thought and role == "assistant" else message
-        thought = ""
 
 
 def _message(turn: dict[str, Any]) -> dict[str, Any]:

@@ -278,9 +278,9 @@ def _chat(params: ChatBody) -> dict[str, Any]:
     messages, images = conversation(params.messages, loads)
     kept = _newest(messages) if truncate else messages
     if len(kept) > MESSAGES_MAX:
-        advice = "Send fewer" if truncate else "Send fewer, or ask for truncation (truncate: true)"
-        text = f"messages: there are {len(messages)}, and the limit is {MESSAGES_MAX}. {advice}."
-        raise BadRequest(text, "messages")
+        text = f"messages: there are {len(messages)}, and the limit is {MESSAGES_MAX}. Send fewer."
+        advice = " Chat Completions and Ollama's routes drop the oldest with truncate: true."
+        raise BadRequest(text if truncate else text + advice, "messages")
     if len(kept) < len(messages):
         shown = {mark for one in kept for mark in marks_in(one.content, images)}
         images = {mark: data for mark, data in images.items() if mark in shown}

@@ -110,6 +110,21 @@ def test_a_result_without_a_call_takes_no_position_of_another() -> None:
     assert contents(result("x"), calls("a"), result("y"), result("a")) == ["x", "call a", "a", "y"]
 
 
+def test_many_results_without_a_call_are_not_compared_with_every_call() -> None:
+    class Counted(str):
+        __slots__ = ()
+        __hash__ = str.__hash__
+
+        def __eq__(self, other: object) -> bool:
+            compared.append(other)
+            return super().__eq__(other)
+
+    compared, idents = [], [Counted(number) for number in range(200)]
+    late = [message for ident in idents for message in (REPLY, result(f"x{ident}"))]
+    assert len(in_call_order([calls(*idents), USER, *late])) == 402
+    assert len(compared) <= len(idents)
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_shuffled_results_with_ids_names_or_neither_find_their_calls(seed: int) -> None:
     rng, sent, expected = Random(seed), [], []
