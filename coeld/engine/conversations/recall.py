@@ -8,6 +8,7 @@ Members pass their entries to each other, so that all build the same prompt.
 
 import json
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
@@ -77,16 +78,16 @@ class Recall:
         *_, digest = digests(ask, answer)
         if answer.spelling != self._spellings.get(digest, ()):
             self._news.spellings[digest] = answer.spelling
-        self._set_spelling(digest, answer.spelling)
+        self._set_spellings({digest: answer.spelling})
 
-    def _set_spelling(self, digest: str, spelling: tuple[str, ...]) -> None:
-        earlier = self._spellings.pop(digest, ())
-        if spelling:
-            self._spellings[digest] = spelling
+    def _set_spellings(self, spellings: Mapping[str, tuple[str, ...]]) -> None:
+        for digest, spelling in spellings.items():
+            self._changed |= spelling != self._spellings.pop(digest, ())
+            if spelling:
+                self._spellings[digest] = spelling
         excess = sum(map(len, chain(*self._spellings.values()))) - SPELLING_CHARS_MAX
         while excess > 0:
             excess -= sum(map(len, self._spellings.pop(next(iter(self._spellings)))))
-        self._changed |= spelling != earlier
 
     def entries(self) -> RecallEntries:
         return RecallEntries(self._dates_s.copy(), self._spellings.copy())
@@ -105,8 +106,7 @@ class Recall:
         for digest, date_s in entries.dates_s.items():
             if date_s > self._dates_s.get(digest, 0):
                 self._set_date(digest, date_s)
-        for digest, spelling in entries.spellings.items():
-            self._set_spelling(digest, spelling)
+        self._set_spellings(entries.spellings)
 
     def save_if_due(self) -> None:
         if time.monotonic() >= self._save_due_s:
