@@ -139,9 +139,10 @@ def requested_count(ask: GenerationRequest, decode: Callable[[Sequence[int]], st
 
 
 def _counts(text: str) -> Iterator[int]:
-    """Years count only by the span between them."""
+    """Years, and numbers that are too large for a count, count only by the span between them."""
     numbers = [int(re.sub(r"\D", "", found)) for found in NUMBER.findall(text)]
     years = [number for number in numbers if 1900 < number < 2100 and number != 2000]
     yield from (number for number in numbers if number not in years)
-    yield max(years, default=0) - min(years, default=0) + 1
+    for ends in years, [number for number in numbers if number > COUNT_MAX]:
+        yield max(ends, default=0) - min(ends, default=0) + 1
     yield from (count for word, count in COUNT_WORDS.items() if word in text.lower())

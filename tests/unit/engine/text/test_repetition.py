@@ -85,6 +85,7 @@ def test_numbers_that_do_not_count_are_no_loop(family) -> None:
         (asking("Count to 900.", "Thanks.", VILLAGES), 1),
         (asking("List the villages as of 2024, with A4000 at 3.14159. Call 5551234567."), 1),
         (asking("List the years from 1950 to 2025."), 76),
+        (asking("List the invoice numbers from 240001 to 240500."), 500),
         (asking(f"List 20 names. {'Text. ' * 200}5000 {'Text. ' * 200}"), 20),
         (GenerationRequest(prompt="The first 300 numbers: 1, 2,"), 300),
         (replace(asking(""), form=OutputFormat(kind="regex", value=r"(\d+,){1,700}")), 700),
