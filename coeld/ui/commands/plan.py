@@ -34,6 +34,7 @@ from coeld.sizing.kv_bits import chosen_kv_bits
 from coeld.ui.arguments import add_kv_bits_option, integer_in_range, store_of
 from coeld.ui.client import add_socket_options, socket_of
 from coeld.ui.models.names import stored_name
+from coeld.ui.render.columns import printable
 from coeld.ui.render.plan_tables import as_json, show, show_known
 from coeld.wire.status import DaemonStatus
 from coeld.wire.workload import USERS_MAX, WorkloadSummary
@@ -137,6 +138,8 @@ def run(arguments: argparse.Namespace) -> int:
     if status is None and not arguments.devices:
         raise ConfigError("Say which devices: --devices FLEET, or --swarm for those that run now.")
     machines = swarm_machines(status) if status else read_fleet(arguments.devices)
+    if not arguments.json:
+        machines = tuple(replace(machine, name=printable(machine.name)) for machine in machines)
     if arguments.budget_mb:
         budget_bytes = arguments.budget_mb * 1_000_000
         machines = tuple(replace(machine, budget_bytes=budget_bytes) for machine in machines)

@@ -108,7 +108,7 @@ def show(
     tables: bool,
 ) -> None:
     """Prints the answer in a few lines, and then the `tables` that explain it."""
-    console, tried = Console(highlight=False), changes(plan)
+    console, tried = Console(highlight=False, markup=False, emoji=False), changes(plan)
     width = f", experts in {bits} bits" if bits else ""
     width = f", {quant}" if quant else width
     count = len(plan.machines)
