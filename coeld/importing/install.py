@@ -198,6 +198,8 @@ def _import_chat_model(
     from coeld.importing.omissions import omissions
     from coeld.importing.quantize.losses import loss_report
 
+    if options.repairs and not options.slices:
+        options = _with_slices_of(staging.manifest(name), checkpoint, options)
     words = checkpoint.vocabulary(blueprint(checkpoint).shape.vocab)
     before = staging.manifest(name) if options.update and name in staging.names() else None
     hooks.notify_all(chat_warnings(checkpoint, words, name, before))
@@ -232,6 +234,25 @@ def _import_chat_model(
         vision=vision,
         draft_head=head,
     )
+
+
+def _with_slices_of(
+    installed: Manifest, checkpoint: "Checkpoint", options: InstallOptions
+) -> InstallOptions:
+    """A repair must slice the experts as they are installed, also if the default has changed."""
+    from coeld.importing.quantize.precision import Precision, plan_import
+
+    shape = installed.shape
+
+    def matches(slices: int | None) -> bool:
+        try:
+            plan, _ = plan_import(checkpoint, Precision(options.bits, slices=slices))
+        except UnsupportedModel:
+            return False
+        return plan.shape == shape
+
+    candidates = None, shape.slices if shape.routing else shape.experts
+    return replace(options, slices=next(filter(matches, candidates), None))
 
 
 def _unused_tensors(
@@ -421,7 +442,8 @@ def _not_repaired(manifest: Manifest | EncoderManifest) -> ModelError:
     return ModelError(
         f"{manifest.name} is installed already, but some of its files are missing, and this "
         f"command does not produce them. Repeat the one that installed it from {manifest.source}, "
-        "with the same options; or replace it, with --update."
+        "with the same options. If you have, an earlier version stored it differently: replace "
+        "it, with --update."
     )
 
 

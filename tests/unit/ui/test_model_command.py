@@ -345,6 +345,15 @@ def test_adding_a_damaged_model_again_repairs_it(
     assert (store.models(), unfinished(store), store.unused_blobs()) == ([manifest], {}, set())
 
 
+def test_a_repair_slices_experts_as_they_are_installed(place: Path, tiny_gguf: Path) -> None:
+    """An earlier release may have had another default."""
+    run("add", str(tiny_gguf), "--slices", "2")
+    manifest = Store(place).manifest("tiny")
+    damage(Store(place).blob_path(manifest.experts[1][1]))
+    assert run("add", str(tiny_gguf)) == 0
+    Store(place).verify(manifest.blobs())
+
+
 def test_a_damaged_model_is_marked_and_not_replaced_by_other_weights(
     place: Path, tiny_gguf: Path, tiny_next_gguf: Path, capsys: Captured
 ) -> None:
