@@ -31,6 +31,7 @@ from coeld.store.ngram_table import NgramTable
 from coeld.store.shape import BlobRef
 from coeld.store.staging import NothingToInstall, Staging
 from coeld.store.store import Store, check_name
+from coeld.store.tile_formats import LOW_BIT_FORMATS
 from coeld.wire.demand import replaced_by_update
 
 FRAMING_BYTES: Final = 8 << 10
@@ -64,7 +65,7 @@ def import_checkpoint(
         plan, builder = plan_import(checkpoint, precision)
         words = checkpoint.vocabulary(plan.shape.vocab) or NO_WORDS
         progress(0, checkpoint.bytes, "checking the source")
-        journal = Journal(store, _journal_key(plan, precision))
+        journal = Journal(store, _journal_key(plan, builder, precision))
         if not plan.tied and "embedding" not in journal.parts:
             journal.parts.pop("head", None)  # an earlier release may have taken the model for tied
         written = sum(ref.bytes for refs in journal.parts.values() for ref in refs)
@@ -143,10 +144,13 @@ def require_new(store: Store, name: str, update: bool = False) -> Manifest | Non
     )
 
 
-def _journal_key(plan: Blueprint, precision: Precision) -> str:
+def _journal_key(plan: Blueprint, builder: Requantizer | Transcoder, precision: Precision) -> str:
     """Hashes everything that the blobs depend on."""
     options = precision.bits, precision.trunk_bits, plan.slices
     store_format = "4, by stripe" if plan.shape.stripes > 1 else 3
+    tensors = plan.checkpoint.tensors.values() if isinstance(builder, Transcoder) else ()
+    if any(tensor.type in LOW_BIT_FORMATS for tensor in tensors):
+        store_format = f"{store_format}, not widened"  # as these types were before format 7
     parts = (store_format, plan.checkpoint.fingerprint(), *options)
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
 
