@@ -132,9 +132,9 @@ class Manifest(Record, frozen=True, dict=True):
         return replace(layer, statistics=None, vision=None, draft_head=None, ngram_table=None)
 
     def to_json(self) -> str:
-        return format_json(json.dumps(self._value(), sort_keys=True), indent=1)
+        return format_json(json.dumps(self._value(self.format), sort_keys=True), indent=1)
 
-    def _value(self) -> dict[str, Any]:
+    def _value(self, store_format: int) -> dict[str, Any]:
         """Returns the JSON value without default keys, so that older manifests keep their hash."""
         value: dict[str, Any] = to_builtins(replace(self, experts=()))
         tables = {id(ref.tensors): to_builtins(ref.tensors) for ref in self.kinds_of_experts()}
@@ -152,15 +152,20 @@ class Manifest(Record, frozen=True, dict=True):
         for part in shape, shape["activation"], shape["routing"] or {}:
             for key in [key for key in LATER_KEYS if part.get(key, ...) == LATER_KEYS[key]]:
                 del part[key]
-        if self.format > 2:
+        if store_format > 2:
             value["layers"] = to_builtins(self.layers)
-        return value | {"format": self.format}
+        return value | {"format": store_format}
 
     @cached_property
     def format(self) -> int:
+        return self._format_with(self.draft_head.blobs() if self.draft_head else [])
+
+    def _format_with(self, head_blobs: list[BlobRef]) -> int:
+        """A draft head can need a later format than its model, but must not change the hash."""
         blobs = self.trunk_blobs() + self.kinds_of_experts()
         formats = {tensor.format for ref in blobs for tensor in ref.tensors.values()} - {""}
-        if formats & LOW_BIT_FORMATS.keys():
+        head_formats = {tensor.format for ref in head_blobs for tensor in ref.tensors.values()}
+        if (formats | head_formats) & LOW_BIT_FORMATS.keys():
             return 7
         if self.shape.streams:
             return 6
@@ -182,7 +187,7 @@ class Manifest(Record, frozen=True, dict=True):
     @cached_property
     def hash(self) -> ModelHash:
         """Hashes the content, including what the auction uses, but not the name or the origin."""
-        value = {**self._value(), "eos_tokens": sorted(self.eos_tokens)}
+        value = {**self._value(self._format_with([])), "eos_tokens": sorted(self.eos_tokens)}
         del value["name"], value["source"], value["licence"], value["statistics"]
         for key in OPTIONAL_KEYS:
             value.pop(key, None)

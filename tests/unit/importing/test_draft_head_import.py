@@ -5,6 +5,7 @@ from pathlib import Path
 
 import gguf
 import pytest
+from msgspec.structs import replace
 
 from coeld.errors import BadModelFile
 from coeld.store.manifest import parse_manifest
@@ -49,6 +50,17 @@ def test_a_head_that_is_added_later_is_the_same_and_keeps_the_hash(tmp_path, cap
     damaged["draft_head"]["experts"].pop()
     with pytest.raises(BadModelFile, match="experts"):
         parse_manifest(json.dumps(damaged))
+
+
+def test_a_low_bit_head_raises_the_format_but_keeps_the_hash(tmp_path) -> None:
+    """Older releases then say that another version has imported the model, not that it is bad."""
+    add(store := Store(tmp_path / "s"), file_of(tmp_path / "m.gguf"))
+    before = store.manifest("m")
+    trunk = before.draft_head.trunk
+    tensors = trunk.tensors | {"o.w": replace(trunk.tensors["o.w"], layout="Q2_0")}
+    head = replace(before.draft_head, trunk=replace(trunk, tensors=tensors))
+    after = replace(before, draft_head=head)
+    assert (before.format, json.loads(after.to_json())["format"], after.hash) == (5, 7, before.hash)
 
 
 @pytest.mark.parametrize("missing", ["blk.3.nextn.hnorm", "blk.3.attn_k."])
