@@ -29,7 +29,8 @@ from coeld.engine.distributed.client import Silence
 from coeld.engine.distributed.frames import GroupKey, GroupPlan, RankInfo
 from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.rank import Rank
-from coeld.engine.distributed.sockets import ALL_REDUCE_TIMERS, Congestion, prepare, tune
+from coeld.engine.distributed.sockets import ALL_REDUCE_TIMERS, Congestion, prepare
+from coeld.host.retransmission import tune
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import to_bytes
 from coeld.sizing.shares import borders

@@ -15,6 +15,7 @@ from typing import Final, cast
 import h11
 
 from coeld.errors import FetchFailed
+from coeld.host.retransmission import LOSSES, tune
 from coeld.host.tcp import Address, connect
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
@@ -176,6 +177,9 @@ class HttpConnection:
             raise FetchFailed("it does not speak HTTP") from exc
         if response.status_code != 200:
             raise FetchFailed(f"it answers HTTP {response.status_code}")
+        assert self._stream is not None
+        if sock := self._stream.transport.get_extra_info("socket"):
+            tune(sock, LOSSES)  # the server retransmits early, so ACKs must not be delayed for long
 
     async def next_bytes(self) -> bytes:
         """Return the next piece of a streamed response, or none at its end. It has no time limit,

@@ -13,6 +13,14 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
 
+class SocketProtocol(H11Protocol):
+    """Lets a route tune its connection, as `request.state.socket`."""
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self.app_state = {"socket": transport.get_extra_info("socket")}
+
+
 class HttpAdapter:
     """Makes an asyncio protocol for each connection to one application."""
 
@@ -24,7 +32,7 @@ class HttpAdapter:
         self._state = ServerState()
 
     def protocol(self) -> asyncio.Protocol:
-        return H11Protocol(self._config, self._state, {})
+        return SocketProtocol(self._config, self._state, {})
 
     def abort_connections(self) -> None:
         for connection in list(self._state.connections):

@@ -11,6 +11,7 @@ from typing import Final
 
 from coeld.host.adapters import RX_USECS_UNITS, Adapter
 from coeld.host.child import without_secrets
+from coeld.host.retransmission import can_resend_early
 from coeld.host.small_files import ROOT, matching, text
 from coeld.host.topology import CPU, offline_cpus
 from coeld.wire.status import Check, DaemonStatus
@@ -120,8 +121,6 @@ def _journal(root: Path) -> Iterator[Check]:
 
 
 def _retransmission(wired: Sequence[Adapter]) -> Iterator[Check]:
-    from coeld.engine.distributed.sockets import can_resend_early  # it imports numpy
-
     if can_resend_early():
         return
     names = "|".join(re.escape(each.name) for each in wired)

@@ -25,6 +25,7 @@ from coeld.agent.forwarding.protocol import ForwardedRequest, Frame, LoadQuery, 
 from coeld.agent.model_client import ModelClient
 from coeld.agent.tasks import run_until
 from coeld.errors import CoeldError, NoModel, Overloaded, Unavailable, Updating
+from coeld.host.retransmission import LOSSES, tune, use_congestion
 from coeld.ids import ModelHash, NodeId
 from coeld.swarm.node import Node
 from coeld.wire.ipc.failure import NO_MEMORY, Failure
@@ -60,6 +61,8 @@ class Coordinating:
 
     async def _generate(self, request: Request) -> Response:
         entry = self._sender(request)
+        tune(request.state.socket, LOSSES)  # the entry takes a late frame for a failure
+        use_congestion(request.state.socket, b"reno")
 
         def answer(send: SendFrame) -> Awaitable[None]:
             return run_until(self._beat(entry, send), self._answer(request, entry, send))

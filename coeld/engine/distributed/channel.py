@@ -23,11 +23,12 @@ from coeld.engine.distributed import frames
 from coeld.engine.distributed.client import Peers, Silence
 from coeld.engine.distributed.connection import Connection
 from coeld.engine.distributed.frames import GroupPlan, Meet, PeerReply
-from coeld.engine.distributed.sockets import ALL_REDUCE_TIMERS, tune
+from coeld.engine.distributed.sockets import ALL_REDUCE_TIMERS
 from coeld.engine.memory.page import sparse_array
 from coeld.engine.native import function, structs
 from coeld.engine.native.structs import Fault
 from coeld.errors import FrameError, Interrupted, PeerGone, PeerRefused, PeerSlow
+from coeld.host.retransmission import tune
 from coeld.ids import NodeId
 from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.sizing.shares import GROUP_MAX

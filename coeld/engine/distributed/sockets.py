@@ -1,38 +1,27 @@
 """Sets up the sockets of the data path, so that lost packets cost little.
 
-The kernel waits 200 ms at least before it sends again what was not acknowledged, twice as long each
-further time, and a second before it repeats the first packet of a connection. Between devices that
-answer within a millisecond, one lost packet would cost a token a hundred times what it takes
-otherwise. So it waits RESEND_S only, where that can be set (Linux 6.15 and later; else a route's
-`rto_min` does the same), and not longer each time while little is under way; and a connection that
-is not made is begun anew after DIAL_S, then after twice as long each time.
-
-That is so only under a congestion control that slows down when packets get lost. `bbr` does not,
-and with it the kernel waits longer each time after all. So small frames are sent under `reno`;
-large ones, which need the whole of a lossy link, under what the system has (`Congestion`).
-
-With four or more unacknowledged packets, the kernel backs off exponentially in any case, and lost
-ACKs inflate its RTT estimate. RESEND_S_MAX bounds both, so a stall ends soon after the loss does.
+They get the short timers of coeld.host.retransmission. Those need `reno`, so small frames are sent
+under that; large ones, which need the whole of a lossy link, under what the system has
+(`Congestion`). A connection that is not made is begun anew after DIAL_S, then after twice as long
+each time: the kernel would repeat its first packet only after a second.
 """
 
 import contextlib
 import select
 import socket
-from collections.abc import Iterable
 from typing import Final, Protocol
 
 from coeld.compression.rows import LinkSpeed
 from coeld.errors import PeerError, PeerGone, PeerSlow
+from coeld.host.retransmission import (
+    LOSSES,
+    TCP_DELACK_MAX_US,
+    TCP_RTO_MIN_US,
+    tune,
+    use_congestion,
+)
 from coeld.host.tcp import begin_connect, tcp_info
 
-RESEND_S: Final = 0.02
-"""A packet is sent again after this time beyond the round trip."""
-RESEND_S_MAX: Final = 1.0
-"""This is the lowest cap on the retransmission timeout that Linux accepts. With it, a connection
-fails when its data stays unacknowledged for about 15 s."""
-ACKNOWLEDGE_S: Final = 0.01
-"""A receiver that is still computing acknowledges after this time, so that nothing is sent
-twice."""
 DIAL_S: Final = 0.1
 """The first attempt to connect gets this long."""
 OPTIONS: Final = (
@@ -44,17 +33,6 @@ OPTIONS: Final = (
 )
 """Small frames are sent at once, and keepalive notices a vanished machine in 25 s: 10 s of silence,
 then 3 probes 5 s apart."""
-TCP_THIN_LINEAR_TIMEOUTS: Final = 16
-TCP_RTO_MAX_MS: Final = 44
-TCP_RTO_MIN_US: Final = 45
-TCP_DELACK_MAX_US: Final = 46
-LOSSES: Final = (
-    (TCP_THIN_LINEAR_TIMEOUTS, 1),
-    (TCP_RTO_MAX_MS, int(RESEND_S_MAX * 1e3)),
-    (TCP_RTO_MIN_US, int(RESEND_S * 1e6)),
-    (TCP_DELACK_MAX_US, int(ACKNOWLEDGE_S * 1e6)),
-)
-"""These are options of Linux for which the `socket` module has no names."""
 ALL_REDUCE_TIMERS: Final = (TCP_RTO_MIN_US, 8000), (TCP_DELACK_MAX_US, 5000)
 """A token waits for every lost packet of its all-reduces, which normally run over cables. Both
 timers round to two ticks at 250 Hz, the kernel's minimum."""
@@ -83,9 +61,7 @@ class Congestion:
         """Switch the congestion control before a frame of `size` bytes."""
         if (size <= SMALL_BYTES) is not self._small:
             self._small = not self._small
-            name = b"reno" if self._small else self._usual
-            with contextlib.suppress(OSError):  # the system lets programs choose no other
-                self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name)
+            use_congestion(self._sock, b"reno" if self._small else self._usual)
 
 
 def prepare(sock: socket.socket) -> None:
@@ -93,23 +69,6 @@ def prepare(sock: socket.socket) -> None:
     for level, option, value in OPTIONS:
         sock.setsockopt(level, option, value)
     tune(sock, LOSSES)
-
-
-def tune(sock: socket.socket, options: Iterable[tuple[int, int]]) -> None:
-    """Set those TCP options that the kernel accepts."""
-    for option, value in options:
-        with contextlib.suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, option, value)
-
-
-def can_resend_early() -> bool:
-    """Return whether the kernel lets a socket lower its retransmission timeout."""
-    try:
-        with socket.socket() as sock:
-            sock.setsockopt(socket.IPPROTO_TCP, TCP_RTO_MIN_US, int(RESEND_S * 1e6))
-    except OSError:
-        return False
-    return True
 
 
 def dial(address: tuple[str, int], trust: Trust | None = None) -> socket.socket:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.engine.distributed import sockets
+from coeld.host import retransmission
 from coeld.host.adapters import Adapter
 from coeld.ui.cli import main
 from coeld.ui.commands.doctor import _swap
@@ -197,7 +197,7 @@ def test_a_kernel_that_resends_late_is_named_until_the_route_corrects_it(
     monkeypatch.setenv("PATH", str(tmp_path))
 
     def suggested(option: int, routes: str, *late: int) -> list[str]:
-        monkeypatch.setattr(sockets, "TCP_RTO_MIN_US", option)
+        monkeypatch.setattr(retransmission, "TCP_RTO_MIN_US", option)
         (tmp_path / "ip").write_text(f"#!/bin/sh\necho '{routes}'\n")
         (tmp_path / "ip").chmod(0o755)
         return re.findall("Install Linux 6.15 or newer(.*)", doctor(Adapter("eth0"), *late))

@@ -24,13 +24,13 @@ from typing import Final, cast
 import h11
 import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
-from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from coeld.agent.api.failures import failure
 from coeld.agent.api.server.half_close import ResponseWriter, abort_when_left
 from coeld.errors import Overloaded, StartError
 from coeld.host.tcp import BACKLOG, listen, open_listener
 from coeld.settings.network import is_loopback
+from coeld.trust.http_adapter import SocketProtocol
 
 PATH_BYTES_MAX: Final = 107
 """sun_path of Linux holds 108 bytes with its terminating zero."""
@@ -121,7 +121,7 @@ def _drop_if_silent(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(UNREAD_S * 1000))
 
 
-class _Protocol(H11Protocol):
+class _Protocol(SocketProtocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         _drop_if_silent(transport.get_extra_info("socket"))

@@ -11,6 +11,7 @@ from coeld.engine.distributed import sockets
 from coeld.engine.distributed.client import Peer
 from coeld.engine.distributed.connection import Connection
 from coeld.engine.distributed.frames import MAGIC
+from coeld.host import retransmission
 from lab.engines.span_devices import LOTS, A, B, following, table
 from tests.harness.peer_ends import CALLER, SERVER, Crowd, introduction
 
@@ -51,7 +52,7 @@ def test_a_call_does_not_wait_for_the_kernel_to_connect_again(crowd) -> None:
 
 
 def test_a_kernel_that_cannot_be_told_to_send_again_sooner_will_do() -> None:
-    unknown = {(socket.IPPROTO_TCP, option) for option, _value in sockets.LOSSES}
+    unknown = {(socket.IPPROTO_TCP, option) for option, _value in retransmission.LOSSES}
     reported: set[tuple[int, int]] = set()
 
     class OldKernel:
@@ -66,12 +67,12 @@ def test_a_kernel_that_cannot_be_told_to_send_again_sooner_will_do() -> None:
 
 def test_a_group_retransmits_sooner_and_every_connection_caps_its_backoff(device) -> None:
     def timers(connection: Connection) -> list[int]:
-        options = sockets.TCP_RTO_MIN_US, sockets.TCP_RTO_MAX_MS
+        options = retransmission.TCP_RTO_MIN_US, retransmission.TCP_RTO_MAX_MS
         return [connection.sock.getsockopt(socket.IPPROTO_TCP, option) for option in options]
 
     with socket.socket() as probe:
         try:
-            probe.setsockopt(socket.IPPROTO_TCP, sockets.TCP_RTO_MIN_US, 8000)
+            probe.setsockopt(socket.IPPROTO_TCP, retransmission.TCP_RTO_MIN_US, 8000)
         except OSError:
             pytest.skip("this kernel cannot set such a retransmission timeout")
     devices = [device(A, lots=LOTS[::2]), device(B, lots=LOTS[1::2])]
