@@ -7,6 +7,7 @@ streamed response has no length, and h11 parses all of it.
 
 import asyncio
 import contextlib
+import socket
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -15,7 +16,7 @@ from typing import Final, cast
 import h11
 
 from coeld.errors import FetchFailed
-from coeld.host.retransmission import LOSSES, tune
+from coeld.host.retransmission import tune
 from coeld.host.tcp import Address, connect
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
@@ -73,6 +74,7 @@ class _Stream(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
+        self._socket = transport.get_extra_info("socket")
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._closed = True
@@ -95,6 +97,7 @@ class _Stream(asyncio.BufferedProtocol):
 
     async def read_some(self) -> bytes:
         """Return what has arrived, once anything has. It may be cancelled. Raises OSError."""
+        tune(self._socket, [(socket.TCP_QUICKACK, 1)])  # the sender may be waiting for an ACK
         await self._fill(1, None)
         self._start = self._end
         return bytes(self._buffer[: self._end])
@@ -177,9 +180,6 @@ class HttpConnection:
             raise FetchFailed("it does not speak HTTP") from exc
         if response.status_code != 200:
             raise FetchFailed(f"it answers HTTP {response.status_code}")
-        assert self._stream is not None
-        if sock := self._stream.transport.get_extra_info("socket"):
-            tune(sock, LOSSES)  # the server retransmits early, so ACKs must not be delayed for long
 
     async def next_bytes(self) -> bytes:
         """Return the next piece of a streamed response, or none at its end. It has no time limit,

@@ -17,6 +17,8 @@ import socket
 from collections.abc import Iterable
 from typing import Final
 
+from coeld.host.tcp import SOCKET_ERRORS
+
 RESEND_S: Final = 0.02
 """A packet is sent again after this time beyond the round trip."""
 RESEND_S_MAX: Final = 1.0
@@ -41,13 +43,13 @@ LOSSES: Final = (
 def tune(sock: socket.socket, options: Iterable[tuple[int, int]]) -> None:
     """Set those TCP options that the kernel accepts."""
     for option, value in options:
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(*SOCKET_ERRORS):
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 def use_congestion(sock: socket.socket, name: bytes) -> None:
     """Choose a congestion control, if the system lets programs use it."""
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(*SOCKET_ERRORS):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name)
 
 

@@ -21,6 +21,8 @@ IP_FREEBIND: Final = 15
 """This Linux option binds an address that does not exist yet. It also applies to IPv6 sockets."""
 TCP_INFO: Final = struct.Struct("=7xB16xI40xI28xI40xI12xQ")
 """Unpacks the fields of Linux's struct tcp_info that `tcp_info` reads."""
+SOCKET_ERRORS: Final = OSError, ValueError
+"""The socket of a closed uvloop transport raises the second."""
 
 
 def listen(host: str, port: int, what: str, remedy: str) -> socket.socket:
@@ -129,7 +131,7 @@ class TcpInfo(NamedTuple):
 def tcp_info(sock: socket.socket) -> TcpInfo:
     try:
         data = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
-    except OSError:
+    except SOCKET_ERRORS:
         data = b""
     fields = TCP_INFO.unpack(data.ljust(TCP_INFO.size, b"\0"))
     flags, unacked, rtt_us, retransmissions, unsent, bytes_per_s = fields

@@ -14,7 +14,7 @@ from uvicorn.server import ServerState
 
 
 class SocketProtocol(H11Protocol):
-    """Lets a route tune its connection, as `request.state.socket`."""
+    """Lets a route tune its connection, as `socket` in the state of its scope."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)

@@ -6,9 +6,8 @@ model open and its version unchanged on all members.
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
-from functools import partial
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, TypeVar
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -21,11 +20,11 @@ from coeld.agent.api.answering import BODY_BYTES_MAX, IMAGES_BODY_BYTES_MAX, bod
 from coeld.agent.engine_client import EngineClient
 from coeld.agent.forwarding import protocol
 from coeld.agent.forwarding.forwarder import Forwarder
+from coeld.agent.forwarding.frame_writer import FrameWriter
 from coeld.agent.forwarding.protocol import ForwardedRequest, Frame, LoadQuery, SharedRecall
 from coeld.agent.model_client import ModelClient
 from coeld.agent.tasks import run_until
 from coeld.errors import CoeldError, NoModel, Overloaded, Unavailable, Updating
-from coeld.host.retransmission import LOSSES, tune, use_congestion
 from coeld.ids import ModelHash, NodeId
 from coeld.swarm.node import Node
 from coeld.wire.ipc.failure import NO_MEMORY, Failure
@@ -61,10 +60,8 @@ class Coordinating:
 
     async def _generate(self, request: Request) -> Response:
         entry = self._sender(request)
-        tune(request.state.socket, LOSSES)  # the entry takes a late frame for a failure
-        use_congestion(request.state.socket, b"reno")
 
-        def answer(send: SendFrame) -> Awaitable[None]:
+        def answer(send: SendFrame) -> Coroutine[Any, Any, None]:
             return run_until(self._beat(entry, send), self._answer(request, entry, send))
 
         return _FramesResponse(answer)
@@ -135,18 +132,17 @@ class Coordinating:
 class _FramesResponse(Response):
     """Begins before the request's body is read, so that beats cover a long upload."""
 
-    def __init__(self, answer: Callable[[SendFrame], Awaitable[None]]) -> None:
+    def __init__(self, answer: Callable[[SendFrame], Coroutine[Any, Any, None]]) -> None:
         self._answer = answer
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def write(body: bytes) -> None:
+            await send({"type": "http.response.body", "body": body, "more_body": True})
+
+        writer = FrameWriter(scope["state"]["socket"], write)
         await send({"type": "http.response.start", "status": 200})
-        await self._answer(partial(_send_frame, send))
-        await send({"type": "http.response.body"})
-
-
-async def _send_frame(send: Send, frame: Frame) -> None:
-    body = protocol.encode_frame(frame)
-    await send({"type": "http.response.body", "body": body, "more_body": True})
+        await run_until(writer.run(), self._answer(writer.put))
+        await send({"type": "http.response.body", "body": bytes(writer.queued)})
 
 
 async def _message(request: Request, kind: type[T], bytes_max: int = BODY_BYTES_MAX) -> T:

@@ -1,0 +1,49 @@
+"""Sends a coordinator's frames so that lost packets do not make it seem silent.
+
+TCP's short timers (coeld.host.retransmission) hold only while few packets are in flight. So frames
+wait until the earlier ones are acknowledged, and then go together; the entry acknowledges at once.
+Nagle's algorithm does not suffice, because TCP's loss recovery sends data that it holds back.
+"""
+
+import asyncio
+import socket
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from coeld.agent.forwarding.protocol import Frame, encode_frame
+from coeld.host.retransmission import LOSSES, tune, use_congestion
+from coeld.host.tcp import tcp_info
+
+POLL_S: Final = 0.002
+QUEUED_BYTES_MAX: Final = 64 << 10
+"""Beyond this, `put` waits."""
+
+
+class FrameWriter:
+    """Writes to one connection while `run` runs."""
+
+    def __init__(self, sock: socket.socket, write: Callable[[bytes], Awaitable[None]]) -> None:
+        """If `write` is cancelled, it must have written nothing."""
+        self._sock, self._write = sock, write
+        self.queued = bytearray()
+        """Holds the frames that are not written yet."""
+        self._added, self._written = asyncio.Event(), asyncio.Event()
+        tune(sock, LOSSES)
+        use_congestion(sock, b"reno")
+
+    async def put(self, frame: Frame) -> None:
+        while len(self.queued) > QUEUED_BYTES_MAX:
+            self._written.clear()
+            await self._written.wait()
+        self.queued += encode_frame(frame)
+        self._added.set()
+
+    async def run(self) -> None:
+        while await self._added.wait():
+            while tcp_info(self._sock).pending:  # noqa: ASYNC110 - no event reports an ACK
+                await asyncio.sleep(POLL_S)
+            self._added.clear()
+            data = bytes(self.queued)
+            await self._write(data)
+            del self.queued[: len(data)]
+            self._written.set()

@@ -1,0 +1,47 @@
+"""A coordinator's frames wait for the ACK of earlier ones, and none is lost meanwhile."""
+
+import asyncio
+import socket
+
+import pytest
+
+from coeld.agent.forwarding import frame_writer
+from coeld.agent.forwarding.frame_writer import FrameWriter
+from coeld.agent.forwarding.protocol import encode_frame
+from coeld.wire.requests import TokensSent
+
+FRAMES = [[TokensSent((token,))] for token in range(3)]
+
+
+@pytest.fixture
+def ends():
+    """Yield a connection whose sender has unacknowledged bytes, until the other end reads them."""
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as sender,
+        server.accept()[0] as receiver,
+    ):
+        sender.setblocking(False)
+        yield sender, receiver, sender.send(bytes(32 << 20))
+
+
+def test_frames_wait_for_the_ack_and_then_go_together(ends, monkeypatch) -> None:
+    sender, receiver, unread = ends
+    monkeypatch.setattr(frame_writer, "QUEUED_BYTES_MAX", len(encode_frame(FRAMES[0])))
+
+    async def main() -> None:
+        written = asyncio.Queue()
+        writer = FrameWriter(sender, written.put)
+        running = asyncio.create_task(writer.run())
+        await writer.put(FRAMES[0])
+        await writer.put(FRAMES[1])
+        third = asyncio.create_task(writer.put(FRAMES[2]))
+        await asyncio.sleep(0)
+        assert (written.empty(), third.done()) == (True, False)
+        receiver.recv(unread, socket.MSG_WAITALL)
+        assert await written.get() == encode_frame(FRAMES[0]) + encode_frame(FRAMES[1])
+        assert await written.get() == encode_frame(FRAMES[2])
+        running.cancel()
+
+    asyncio.run(asyncio.wait_for(main(), 20))
+    assert sender.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).startswith(b"reno")
