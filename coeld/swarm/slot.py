@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand, NodeConfig
 from coeld.sizing.lot_sets import from_bytes, to_bytes
-from coeld.swarm.deployment.auction import Auction
+from coeld.swarm.deployment.auction import Auction, Round
 from coeld.swarm.events import (
     Answered,
     Drained,
@@ -74,6 +74,8 @@ class Placement:
         self.table_at = -NEVER
         self.logged: LoggedLayout | None = None
         self.logged_winner: object = None
+        self.round: Round | None = None
+        """This was the auction's round at the last report."""
 
 
 class Slot:
@@ -245,10 +247,11 @@ class Slot:
         if (missing_bytes := auction.missing_bytes) and not state.table.missing_bytes:
             missing = f"{max(1, round(missing_bytes / 1e6)):,} MB of memory are missing"
             self._out.append(Report(f"{state.demand.name} does not fit: {missing}"))
-        if auction.round and (winner := auction.winner) and winner is auction.best:
-            if state.logged_winner != (winner.generation, winner.primary):
-                self._out.append(Report(round_summary(swarm, winner, len(auction.round.bids))))
-            state.logged_winner = winner.generation, winner.primary
+        if state.round and state.round is not auction.round:  # it may not have closed here
+            self._report_round(state, swarm, state.round)
+        state.round = auction.round
+        if auction.round and auction.winner is auction.best:
+            self._report_round(state, swarm, auction.round)
         if (layout := switchover.next or switchover.layout) is None or missing_bytes:
             return
         absent = frozenset() if switchover.next else switchover.failover.absent & layout.holders
@@ -257,6 +260,12 @@ class Slot:
         was_absent = before.absent if before and before.identity == identity else frozenset()
         if absent != was_absent and layout.blocks(absent):
             self._out.append(Report(summary(swarm, layout, absent, was_absent - absent)))
+
+    def _report_round(self, state: Placement, swarm: Swarm, ended: Round) -> None:
+        winner = max(ended.bids.values(), key=lambda bid: bid.bid_order)
+        if state.logged_winner != (winner.generation, winner.primary):
+            self._out.append(Report(round_summary(swarm, winner, len(ended.bids))))
+        state.logged_winner = winner.generation, winner.primary
 
     def _send_routes(self, state: Placement, swarm: Swarm, now: float) -> None:
         """Give the engine the route table if it has changed. New addresses alone may wait."""

@@ -88,12 +88,14 @@ def test_devices_that_join_one_by_one_end_even_and_answer_meanwhile(seed, count,
     unbroken(world)
     for device in others:
         before, lines = tables(world), len(world.placements(first))
+        generation = world.layout.generation
         world.start(device)
         world.run(ENGINE_S + PROBE_S)
         assert world.run_until(lambda: decided(world), 5) <= 1, f"{seed=}"
         settle(world)
         assert most_tables_since(world, before) <= 4, f"{seed=}"  # one announces the layout
-        assert len(world.placements(first)) == lines + 1, f"{seed=}"
+        rounds = world.layout.generation - generation  # a second one, if links are measured late
+        assert len(world.placements(first)) - lines == rounds <= 1 + (link is WIFI), f"{seed=}"
     holders = count if link is LAN else 2
     assert [*filter(None, world.owned())] == [1536 // holders] * holders, f"{seed=}"
 

@@ -100,12 +100,13 @@ def test_a_round_is_explained_with_its_cause_its_offers_and_its_owners() -> None
     assert r"\x1b[2J" in fitting(auction_text(found).split("\n"))
 
 
-def test_a_round_is_logged_even_if_the_next_is_due_when_it_closes() -> None:
+@pytest.mark.parametrize("delay_s", [0.5, 0.7])
+def test_a_round_is_logged_even_if_the_next_follows_at_once(delay_s: float) -> None:
     world = world_of(0, granite(), [spec(granite(), 0.6)] * 4)
     first, *others, last = world.devices.values()
     for device in first, *others:
         world.start(device)
-    world.run(0.7)  # the last device's offer then arrives during the first round
+    world.run(delay_s)  # the last device's offer then arrives during the first round
     world.start(last)
     log = "\n".join(settle(world).placements(first))
     assert re.findall(r"(?m)^auction .*?; layout (\d+)", log) == ["1", "2"]
