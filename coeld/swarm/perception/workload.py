@@ -6,9 +6,14 @@ that in coarse steps. So the summary outlasts any device, and does not depend on
 
 Every period with answers has the same weight, and one without has none: an evening of long prompts
 does not outweigh a day of voice commands, and an idle swarm changes and sends nothing.
+The more the periods differ, the longer the mean remembers, so that a steady mix of very different
+requests does not look like a change.
 """
 
-from collections.abc import Sequence
+import math
+from collections import deque
+from collections.abc import Iterable, Sequence
+from itertools import pairwise
 from typing import Final
 
 from coeld.swarm.events import Answered
@@ -20,6 +25,8 @@ NEVER: Final = float("inf")
 PERIOD_S: Final = 300.0
 HALF_LIFE_PERIODS: Final = 6
 """Half an hour of use takes the summary halfway to a new workload."""
+NOISE_PERIODS: Final = 24
+"""The differences between so many periods tell how noisy the workload is."""
 USERS_BAND: Final = 0.75
 """The advertised number of users stays until the mean is this far from it."""
 NO_ANSWERS: Final = PeriodTotals(0, 0, 0, 0, 0)
@@ -34,6 +41,7 @@ class WorkloadMeter:
         """`end_period` must be called at this time, or when the model is next open."""
         self._means: Sequence[float] = ()
         """These are the summary's fields, not rounded."""
+        self._recent = deque[Sequence[float]](maxlen=NOISE_PERIODS)
         self._totals = NO_ANSWERS
         self._busy: list[tuple[float, float]] = []
         """This period's answers cover these disjoint, ascending spans of time."""
@@ -75,7 +83,8 @@ class WorkloadMeter:
     def _blend(self, fresh: Sequence[float], agreed: WorkloadSummary) -> None:
         """A device without a summary starts from that of the swarm."""
         before = self.summary or agreed
-        kept = 0.5 ** (1 / HALF_LIFE_PERIODS)
+        self._recent.append(fresh)
+        kept = 0.5 ** (1 / HALF_LIFE_PERIODS / max(1.0, _variance(self._recent)))
         pairs = zip(self._means or agreed, fresh, strict=True)
         prompt, answer, users = self._means = [old**kept * new ** (1 - kept) for old, new in pairs]
         self.summary = WorkloadSummary(
@@ -103,6 +112,16 @@ def _typical(periods: Sequence[PeriodTotals]) -> list[float]:
     return [
         max(1, n) for n in (total.prompt_tokens / answers, total.answer_tokens / answers, users)
     ]
+
+
+def _variance(periods: Iterable[Sequence[float]]) -> float:
+    """Estimate the variance of the periods' logarithms from their successive differences. The two
+    largest do not count: a burst makes two, and a lasting change one."""
+    squares = [
+        max(math.log(new / old) ** 2 for old, new in zip(*pair, strict=True))
+        for pair in pairwise(periods)
+    ]
+    return sum(sorted(squares)[:-2]) / (2 * (NOISE_PERIODS - 3))
 
 
 def _within(value: float, most: int) -> int:

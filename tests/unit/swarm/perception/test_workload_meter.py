@@ -1,6 +1,8 @@
 """The workload's totals against a slow count, and the summary's pace."""
 
+from math import log
 from random import Random
+from statistics import stdev
 
 import pytest
 
@@ -46,3 +48,14 @@ def test_demand_like_the_default_leaves_the_summary_as_it_is() -> None:
     for _ in range(50):
         meter.end_period(swarm_with(PeriodTotals(1, 1200, 450, 9000, 9000)), 0)
         assert meter.summary == DEFAULT_WORKLOAD
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_steady_mix_of_very_different_requests_is_averaged_for_longer(seed: int) -> None:
+    rng, meter, kept = Random(seed), WorkloadMeter(), 0.5 ** (1 / HALF_LIFE_PERIODS)
+    found, plain = [], [log(DEFAULT_WORKLOAD.prompt_tokens)]
+    for tokens in rng.choices([100, 10_000], k=1000):
+        meter.end_period(swarm_with(PeriodTotals(1, tokens, 500, 1, 1)), 0)
+        found.append(log(meter.summary.prompt_tokens))
+        plain.append(kept * plain[-1] + (1 - kept) * log(tokens))
+    assert stdev(found) < 0.7 * stdev(plain), f"{seed=}"
