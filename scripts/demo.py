@@ -284,6 +284,7 @@ def main() -> int:
             return 0
         stop(devices)
         print_now("\nAll devices have stopped. All three answers were complete.")
+        print_now("scripts/demo --keep leaves them running, so that you can ask and watch them.")
         return 0
 
 

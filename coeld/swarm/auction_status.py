@@ -4,6 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import groupby, pairwise
+from typing import Final
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand
@@ -21,6 +22,9 @@ from coeld.wire.status_auction import (
     RoundStatus,
 )
 from coeld.wire.status_node import WorkloadStatus
+
+UNEVEN_FACTOR: Final = 1.25
+"""A share that takes this much longer than another does not follow from the speeds."""
 
 
 def describe_auction(state: Placement, swarm: Swarm, now: float) -> AuctionStatus:
@@ -124,16 +128,29 @@ def _reason(swarm: Swarm, winner: Layout, node: NodeId) -> str:
         return "it answers faster alone"
     if node not in winner.holders:
         return why_idle(swarm, winner, node)
-    demand = swarm.demand
-    share = swarm.shares(winner)[node]
-    spare_bytes = swarm.room_bytes(node) - demand.bytes_of(share, winner.requantized_lots)
-    if spare_bytes < 0:
+    if _spare_bytes(swarm, winner, node) < 0:
         return "reads some experts from disk"
     if len(winner.holders) == 1:
         return "sharing would not be faster" if len(winner.participants) > 1 else "the only offer"
+    if _is_full(swarm, winner, node):
+        return "all that fits its memory"
+    shares = swarm.shares(winner)
+    holders = (each for each in winner.participants if each.device in winner.holders)
+    times = {each.device: shares[each.device].bit_count() / each.work for each in holders}
+    full = (n for n in times if n in swarm.records and _is_full(swarm, winner, n))
+    is_overloaded = any(times[node] > UNEVEN_FACTOR * times[other] for other in full)
+    return "what others cannot hold" if is_overloaded else "by its speed"
+
+
+def _spare_bytes(swarm: Swarm, winner: Layout, node: NodeId) -> int:
+    share = swarm.shares(winner)[node]
+    return swarm.room_bytes(node) - swarm.demand.bytes_of(share, winner.requantized_lots)
+
+
+def _is_full(swarm: Swarm, winner: Layout, node: NodeId) -> bool:
     whole_layers = any(ranks(stage) == [node] for stage in stages(winner.primary))
-    next_bytes = demand.lot_bytes * (demand.experts if whole_layers else 1)
-    return "all that fits its memory" if spare_bytes < next_bytes else "by its speed"
+    next_lots = swarm.demand.experts if whole_layers else 1
+    return _spare_bytes(swarm, winner, node) < next_lots * swarm.demand.lot_bytes
 
 
 def _round(swarm: Swarm, last: Round, is_open: bool, now: float) -> RoundStatus:

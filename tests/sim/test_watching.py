@@ -112,6 +112,13 @@ def test_a_round_is_logged_even_if_the_next_follows_at_once(delay_s: float) -> N
     assert re.findall(r"(?m)^auction .*?; layout (\d+)", log) == ["1", "2"]
 
 
+def test_a_slow_device_is_said_to_get_what_a_fast_one_cannot_hold() -> None:
+    slow = spec(granite(), 0.6, speed=1500, offloads=False)
+    world = started(0, granite(), [spec(granite(), 0.6, offloads=False), slow])
+    reasons = [offer.reason for offer in auction(world, world.device(0)).offers]
+    assert sorted(reasons) == ["all that fits its memory", "what others cannot hold"]
+
+
 def test_a_model_that_one_device_holds_or_none_is_explained() -> None:
     world = started(0, granite(), [spec(granite(), 1.2)] * 2, WIFI)
     text = explained(world, world.device(0))

@@ -60,7 +60,7 @@ def _offers(status: AuctionStatus, name: Namer) -> Iterator[str]:
             name(offer.node),
             f"{offer.memory_bytes / 1e6:,.0f} MB",
             f"{offer.decode_mb_per_s / 1000:.1f} GB/s",
-            f"{offer.prefill_mb_per_s / 1000:.0f} GMAC/s",
+            f"{offer.prefill_mb_per_s / 1000:.{int(offer.prefill_mb_per_s < 9950)}f} GMAC/s",
             "-" if offer.rtt_us is None else f"{offer.rtt_us / 1000:.1f} ms",
             _award(offer),
         )
@@ -124,7 +124,11 @@ def _owners(status: AuctionStatus, name: Namer) -> Iterator[str]:
         yield from wrapped(f"{how} the share of {replaced}.")
     if status.owners:
         is_divided = any(row.experts and len({*row.devices}) > 1 for row in status.owners)
-        title = f"owners (each expert has {status.slices} slices)" if is_divided else "owner"
+        title = (
+            f"owners (of each expert's {status.slices} slices of neurons)"
+            if is_divided
+            else "owner"
+        )
         rows = [("layers", "experts", title), *(_owner(row, name) for row in status.owners)]
         yield from table(rows, "<<")
 
