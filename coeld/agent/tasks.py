@@ -16,7 +16,11 @@ log = logging.getLogger(__name__)
 
 
 async def run_until(stop: Coroutine[Any, Any, object], work: Coroutine[Any, Any, T]) -> T | None:
-    """Return the result of `work`, or cancel it and return None if `stop` returns first."""
+    """Return the result of `work`, or cancel it and return None if `stop` returns first.
+
+    This also limits the clean-up of a cancelled task, where `asyncio.timeout` raises CancelledError
+    before Python 3.11.3.
+    """
     try:
         async with asyncio.TaskGroup() as group:
             task = group.create_task(work, name="work")

@@ -33,11 +33,11 @@ class Child:
         """Closes the socket, kills the process if it still runs after END_S, and returns its
         status."""
         self.writer.close()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(END_S):
-                return await self.process.wait()
-        self.kill()
-        return await self.process.wait()
+        # In a cancelled task, `asyncio.timeout` raises CancelledError before Python 3.11.3.
+        killing = asyncio.get_running_loop().call_later(END_S, self.kill)
+        status = await self.process.wait()
+        killing.cancel()
+        return status
 
     def kill(self) -> None:
         """Kills the process at once. `reader` reaches its end when the process has gone."""

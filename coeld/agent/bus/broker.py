@@ -27,7 +27,7 @@ from amqtt.session import Session
 
 from coeld.agent.bus.patches import Subscriptions, deliver_now
 from coeld.agent.bus.topics import Card, Topics, node_of_client
-from coeld.agent.tasks import wait_at_most
+from coeld.agent.tasks import run_until
 from coeld.errors import FrameError, StartError
 from coeld.host.tcp import listen
 from coeld.ids import NodeId
@@ -149,7 +149,7 @@ class EmbeddedBroker:
             transport.close()
         if self._transports:  # amqtt's shutdown hangs on a session whose reader has yet to start
             self._last_client_left.clear()
-            await wait_at_most(self._last_client_left, CLOSE_S)
+            await run_until(asyncio.sleep(CLOSE_S), self._last_client_left.wait())
         if self._broker:
             await self._broker.shutdown()
             self._broker = None

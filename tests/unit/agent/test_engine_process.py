@@ -68,6 +68,19 @@ def test_an_engine_that_does_not_want_to_stop_is_killed_in_time() -> None:
     assert END_S < 1.9, "a daemon has 2 s to shut down"
 
 
+def test_a_cancelled_task_still_kills_its_child(monkeypatch) -> None:
+    monkeypatch.setattr("coeld.host.child.END_S", 0.01)
+
+    async def scenario() -> int:
+        process = await started("time.sleep(60)")
+        asyncio.current_task().cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Future()
+        return await process.stop()
+
+    assert asyncio.run(scenario()) == -9
+
+
 @pytest.mark.parametrize(
     "code",
     [
