@@ -86,9 +86,10 @@ class Daemon:
 
     def status(self) -> dict[str, Any] | None:
         try:
-            return self.request("GET", "/status")[1]
+            code, status = self.request("GET", "/status")
         except (OSError, http.client.HTTPException):
             return None
+        return None if code == 503 else status
 
     def wait(self, wanted: Callable[[dict[str, Any]], bool], within_s: float = START_S) -> Any:
         """The first status that is as wanted."""
