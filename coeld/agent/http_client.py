@@ -7,6 +7,7 @@ streamed response has no length, and h11 parses all of it.
 
 import asyncio
 import contextlib
+import mmap
 import socket
 import ssl
 from collections.abc import Callable
@@ -28,7 +29,8 @@ IDLE_S: Final = 10.0
 body."""
 PROGRESS_BYTES: Final = 64 << 10
 BUFFER_BYTES: Final = 1 << 20
-"""Each connection has a buffer of this size."""
+"""Each connection has a buffer of this size. It is mapped, so that only the pages in use take
+memory, and short calls do not fragment the heap."""
 HEADERS_BYTES_MAX: Final = 16 << 10
 
 Tls = Callable[[], ssl.SSLContext | None]
@@ -68,7 +70,7 @@ class _Stream(asyncio.BufferedProtocol):
     """Receives into one buffer, and only as much as is asked for."""
 
     def __init__(self) -> None:
-        self._buffer = memoryview(bytearray(BUFFER_BYTES))
+        self._buffer = memoryview(mmap.mmap(-1, BUFFER_BYTES, mmap.MAP_PRIVATE))
         self._start = self._end = self._wanted = 0
         self._closed, self._ready = False, asyncio.Event()
 
