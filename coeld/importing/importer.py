@@ -148,8 +148,8 @@ def _journal_key(plan: Blueprint, builder: Requantizer | Transcoder, precision: 
     """Hashes everything that the blobs depend on."""
     options = precision.bits, precision.trunk_bits, plan.slices
     store_format = "4, by stripe" if plan.shape.stripes > 1 else 3
-    tensors = plan.checkpoint.tensors.values() if isinstance(builder, Transcoder) else ()
-    if any(tensor.type in LOW_BIT_FORMATS for tensor in tensors):
+    keeps_types = plan.checkpoint.kind == "gguf" and isinstance(builder, Transcoder)
+    if keeps_types and any(t.type in LOW_BIT_FORMATS for t in plan.checkpoint.tensors.values()):
         store_format = f"{store_format}, not widened"  # as these types were before format 7
     parts = (store_format, plan.checkpoint.fingerprint(), *options)
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
