@@ -1,10 +1,8 @@
 """A device of the previous release is named with the remedy, and is given no experts."""
 
-import io
 import os
 import subprocess
 import sys
-import tarfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -31,8 +29,7 @@ def before(tmp_path_factory: pytest.TempPathFactory) -> Path:
     if archive.returncode:
         pytest.skip(f"this clone has no {BEFORE}: git fetch --unshallow")
     tree, installed = tmp_path_factory.mktemp("tree"), tmp_path_factory.mktemp("before")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(tree, filter="data")
+    subprocess.run(["tar", "x", "-C", tree], input=archive.stdout, check=True)
     pip = sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target"
     subprocess.run([*pip, str(installed), str(tree)], check=True)
     return installed
