@@ -17,7 +17,6 @@ from amqtt.mqtt.publish import PublishPacket
 from amqtt.session import Session
 from paho.mqtt.enums import MQTTErrorCode
 
-from coeld.agent.tasks import run_until
 from coeld.host.tcp import Address, begin_connect, check_connected
 
 
@@ -123,9 +122,10 @@ def connect_through_adapter(client: aiomqtt.Client, address: Address) -> None:
 async def close(client: aiomqtt.Client, within_s: float) -> None:
     """Disconnect cleanly if that is quick, and free the socket in any case: aiomqtt leaves it open
     when no CONNACK came."""
-    if client._connected.done() and not client._connected.cancelled():
-        with contextlib.suppress(aiomqtt.MqttError):
-            await run_until(asyncio.sleep(within_s), client.__aexit__(None, None, None))
+    with contextlib.suppress(aiomqtt.MqttError, TimeoutError):
+        async with asyncio.timeout(within_s):
+            if client._connected.done() and not client._connected.cancelled():
+                await client.__aexit__(None, None, None)
     for future in (client._connected, client._disconnected):
         if future.done() and not future.cancelled():
             future.exception()  # seen, so that nothing complains that it never was
