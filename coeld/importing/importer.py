@@ -150,7 +150,7 @@ def _journal_key(plan: Blueprint, builder: Requantizer | Transcoder, precision: 
     store_format = "4, by stripe" if plan.shape.stripes > 1 else 3
     keeps_types = plan.checkpoint.kind == "gguf" and isinstance(builder, Transcoder)
     if keeps_types and any(t.type in LOW_BIT_FORMATS for t in plan.checkpoint.tensors.values()):
-        store_format = f"{store_format}, not widened"  # as these types were before format 7
+        store_format = f"{store_format}, not widened"  # earlier releases widened these types
     parts = (store_format, plan.checkpoint.fingerprint(), *options)
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
 

@@ -442,8 +442,8 @@ def _not_repaired(manifest: Manifest | EncoderManifest) -> ModelError:
     return ModelError(
         f"{manifest.name} is installed already, but some of its files are missing, and this "
         f"command does not produce them. Repeat the one that installed it from {manifest.source}, "
-        "with the same options. If you have, an earlier version stored it differently: replace "
-        "it, with --update."
+        "with the same options. If this was that command, an earlier version of coeld stored the "
+        "model differently: replace it, with --update."
     )
 
 

@@ -60,7 +60,7 @@ def _offers(status: AuctionStatus, name: Namer) -> Iterator[str]:
             name(offer.node),
             f"{offer.memory_bytes / 1e6:,.0f} MB",
             f"{offer.decode_mb_per_s / 1000:.1f} GB/s",
-            f"{offer.prefill_mb_per_s / 1000:.{int(offer.prefill_mb_per_s < 9950)}f} GMAC/s",
+            _prefill_text(offer.prefill_mb_per_s / 1000),
             "-" if offer.rtt_us is None else f"{offer.rtt_us / 1000:.1f} ms",
             _award(offer),
         )
@@ -69,6 +69,10 @@ def _offers(status: AuctionStatus, name: Namer) -> Iterator[str]:
     yield from table(rows, "<>>>>")
     if hidden := status.offers[shown:]:
         yield f"and {len(hidden)} more without a share; --json lists them"
+
+
+def _prefill_text(gmac_per_s: float) -> str:
+    return f"{gmac_per_s:.1f} GMAC/s" if gmac_per_s < 10 else f"{gmac_per_s:.0f} GMAC/s"
 
 
 def _award(offer: OfferStatus) -> str:

@@ -251,13 +251,12 @@ def test_numpy_decides_where_onnx_runtime_fails_or_differs(
 
 
 def slow(file: Path) -> Kernels:
-    """Remembered here, as if something had been in the way: a thousandth of what is true, which
-    is less than a busy machine measures."""
+    """Remembered here, as if something had been in the way: a tenth of what is true."""
     conditions = calibrate.conditions(1)
     found = timing.measure(conditions["clock_mhz"], limit_s=0)
     assert found is not None
     late = {
-        kind: tuple(replace(run, us=1000 * run.us) for run in runs)
+        kind: tuple(replace(run, us=10 * run.us) for run in runs)
         for kind, runs in found.timings.items()
     }
     calibrate.write_cached(file, conditions, replace(found, timings=late).to_json())
@@ -278,7 +277,7 @@ def test_one_slow_measurement_does_not_stay(
     assert reported == [], "there was something else to do"
     calibration.remeasure_if_due(lambda: False)
     (found,) = reported
-    assert found.speeds(True)[0] > true.speeds(True)[0] / 400
+    assert found.speeds(True)[0] > true.speeds(True)[0] / 4
     assert KernelCalibration(file, 1, reported.append).kernels.speeds(True) == found.speeds(True)
 
 
