@@ -122,11 +122,13 @@ def connect_through_adapter(client: aiomqtt.Client, address: Address) -> None:
 async def close(client: aiomqtt.Client, within_s: float) -> None:
     """Disconnect cleanly if that is quick, and free the socket in any case: aiomqtt leaves it open
     when no CONNACK came."""
-    with contextlib.suppress(aiomqtt.MqttError, TimeoutError):
-        async with asyncio.timeout(within_s):
-            if client._connected.done() and not client._connected.cancelled():
-                await client.__aexit__(None, None, None)
-    for future in (client._connected, client._disconnected):
-        if future.done() and not future.cancelled():
-            future.exception()  # seen, so that nothing complains that it never was
-    client._client._sock_close()
+    try:
+        with contextlib.suppress(aiomqtt.MqttError, TimeoutError):
+            async with asyncio.timeout(within_s):
+                if client._connected.done() and not client._connected.cancelled():
+                    await client.__aexit__(None, None, None)
+    finally:  # also if the task is cancelled meanwhile
+        for future in (client._connected, client._disconnected):
+            if future.done() and not future.cancelled():
+                future.exception()  # seen, so that nothing complains that it never was
+        client._client._sock_close()
