@@ -8,6 +8,7 @@ import pytest
 
 from coeld.engine.batch import Pruning, RowCount
 from coeld.engine.native.sessions import CpuSession
+from coeld.importing import importer
 from coeld.importing.formats.gguf import GgufFile
 from coeld.importing.importer import Precision
 from coeld.store import slices
@@ -48,6 +49,20 @@ def alone(striped):
 def test_experts_keep_their_size(source, striped) -> None:
     size = sum(each.bytes for name, each in GgufFile(source).tensors.items() if "_exps" in name)
     assert size <= sum(map(tensor_bytes, manifest_of(striped).expert_blobs())) <= 1.05 * size
+
+
+def test_an_import_reuses_no_part_that_an_earlier_release_widened(source, tmp_path) -> None:
+    def stop(done: int, total: int, what: str) -> None:
+        if what == "layer 1":
+            raise KeyboardInterrupt
+
+    store = Store(tmp_path / "resumed")
+    with patch.object(importer, "LOW_BIT_FORMATS", ()), pytest.raises(KeyboardInterrupt):
+        import_file(store, source, "m", stop)
+    (journal,) = store.partial.glob("*.journal")
+    journal.write_text(journal.read_text() + '["layer 0", []]\n')  # unusable, if it were read
+    fresh = import_file(Store(tmp_path / "fresh"), source, "m")
+    assert import_file(store, source, "m").hash == fresh.hash
 
 
 def test_slices_and_stripes_give_the_logits_of_the_values_in_float32(source, alone, tmp_path):
