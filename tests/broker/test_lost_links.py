@@ -157,16 +157,30 @@ def test_a_bus_that_is_stopped_just_as_a_link_comes_up_ends(
     asyncio.run(scenario())
 
 
-def test_garbage_from_before_a_change_of_swarm_is_freed_although_the_heap_does_not_grow() -> None:
+def old_garbage() -> weakref.ref:
     class Part:
         pass
 
     part = Part()
-    part.owner, previous = part, weakref.ref(part)
+    part.owner = part
     gc.collect()  # it is now in the oldest generation
-    del part
+    return weakref.ref(part)
+
+
+def test_garbage_from_before_a_change_of_swarm_is_freed_although_the_heap_does_not_grow() -> None:
+    previous = old_garbage()
     collector = garbage.Collector(0)
     collector.poll(garbage.PAUSE_S / 2)
     assert previous() is not None
     collector.poll(garbage.PAUSE_S)
     assert previous() is None
+
+
+def test_garbage_is_freed_after_a_collection_that_met_a_large_job() -> None:
+    collector = garbage.Collector(0)
+    job = [object() for _ in range(10 * garbage.CHANGE_BLOCKS)]
+    collector.poll(garbage.PAUSE_S)
+    del job
+    connection = old_garbage()
+    collector.poll(2 * garbage.PAUSE_S)
+    assert connection() is None

@@ -11,25 +11,28 @@ from typing import Final
 
 from coeld.host.heap import give_memory_back
 
-GROWTH_BLOCKS: Final = 2000
+CHANGE_BLOCKS: Final = 2000
 """A few closed connections leave so many Python allocations."""
 PAUSE_S: Final = 30.0
 """Collections are at least so far apart, because each blocks the event loop."""
 
 
 class Collector:
-    """Runs a full collection when the heap has grown, and returns the freed memory.
+    """Runs a full collection when the heap has grown or shrunk, and returns the freed memory.
 
-    The first one is unconditional: after a change of swarm, the heap still holds all parts of the
-    agent that served the previous one.
+    Shrinking counts too. Otherwise a collection during a large job, such as a check of the weight
+    files, would set a baseline that megabytes of later garbage do not reach.
+
+    The first collection is unconditional: after a change of swarm, the heap still holds all parts
+    of the agent that served the previous one.
     """
 
     def __init__(self, now_s: float) -> None:
         self._blocks, self._collected_s = 0, now_s
 
     def poll(self, now_s: float) -> None:
-        grown = sys.getallocatedblocks() - self._blocks >= GROWTH_BLOCKS
-        if grown and now_s - self._collected_s >= PAUSE_S:
+        changed = abs(sys.getallocatedblocks() - self._blocks) >= CHANGE_BLOCKS
+        if changed and now_s - self._collected_s >= PAUSE_S:
             gc.collect()
             give_memory_back()
             self._blocks, self._collected_s = sys.getallocatedblocks(), now_s
