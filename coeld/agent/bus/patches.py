@@ -15,7 +15,6 @@ import aiomqtt
 from amqtt.broker import Broker
 from amqtt.mqtt.publish import PublishPacket
 from amqtt.session import Session
-from paho.mqtt.enums import MQTTErrorCode
 
 from coeld.host.tcp import Address, begin_connect, check_connected
 
@@ -86,18 +85,16 @@ def limit_client(client: aiomqtt.Client, connect_s: float, packet_bytes_max: int
     paho.connect_timeout = connect_s
     # aiomqtt drops this unseen if a connection ends in the moment of its CONNACK.
     client._disconnected.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
-    read = paho.loop_read
+    receive = paho._sock_recv
 
-    def bounded(max_packets: int = 1) -> MQTTErrorCode:
+    def bounded(bufsize: int) -> bytes:
         if client._connected.cancelled():  # aiomqtt would raise CancelledError in its callback
             raise aiomqtt.MqttError("the attempt to connect was cancelled")
-        status = read(max_packets)
-        announced = paho._in_packet["remaining_length"]
-        if announced > packet_bytes_max:
-            raise aiomqtt.MqttError(f"the broker sends a packet of {announced} bytes")
-        return status
+        if bufsize > packet_bytes_max:  # paho asks for a packet's whole body at once
+            raise aiomqtt.MqttError(f"the broker sends a packet of {bufsize} bytes")
+        return receive(bufsize)
 
-    paho.loop_read = bounded  # type: ignore[method-assign]
+    paho._sock_recv = bounded  # type: ignore[method-assign]
 
 
 def connect_through_adapter(client: aiomqtt.Client, address: Address) -> None:
