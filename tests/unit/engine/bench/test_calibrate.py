@@ -269,6 +269,7 @@ def test_one_slow_measurement_does_not_stay(
     monkeypatch.setattr(calibrate, "IDLE_S", 1e9)  # what this test did before does not count
     file, reported = tmp_path / "c.json", Reported()
     true = slow(file)
+    monkeypatch.setattr(calibrate, "measure", lambda *_, **__: true)  # whatever the host's load
     calibration = KernelCalibration(file, 1, reported.append)
     calibration.remeasure_if_due(lambda: False)
     assert reported == [], "it was not time yet"
@@ -277,7 +278,7 @@ def test_one_slow_measurement_does_not_stay(
     assert reported == [], "there was something else to do"
     calibration.remeasure_if_due(lambda: False)
     (found,) = reported
-    assert found.speeds(True)[0] > true.speeds(True)[0] / 4
+    assert found.speeds(True) == true.speeds(True)
     assert KernelCalibration(file, 1, reported.append).kernels.speeds(True) == found.speeds(True)
 
 
