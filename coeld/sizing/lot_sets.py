@@ -1,5 +1,6 @@
 """Represents sets of lots as integers: bit `layer * experts + expert` stands for one lot. Pure."""
 
+import re
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import Final
@@ -52,12 +53,10 @@ def from_bytes(data: bytes) -> LotSet:
 
 def lot_runs(lots: LotSet, experts: int) -> list[list[int]]:
     """Return rows of [layer, first expert, count], as `/status` shows them."""
-    runs: list[list[int]] = []
-    previous = None
-    for layer, expert in members(lots, experts):
-        if previous == (layer, expert - 1):
-            runs[-1][2] += 1
-        else:
-            runs.append([layer, expert, 1])
-        previous = layer, expert
-    return runs
+    bits = f"{lots:b}"[::-1]
+    layers = (bits[at : at + experts] for at in range(0, len(bits), experts))
+    return [
+        [layer, run.start(), len(run[0])]
+        for layer, row in enumerate(layers)
+        for run in re.finditer("1+", row)
+    ]
