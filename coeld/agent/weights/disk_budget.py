@@ -68,20 +68,21 @@ class DiskBudget:
             return
         excess = await asyncio.to_thread(self._store.used_bytes) + more_bytes - self.limit_bytes
         if excess > 0:
-            present = await asyncio.to_thread(self._store.blob_names)
-            excess -= await self._delete(self._choose(excess, present))
+            experts, table_parts = await asyncio.to_thread(self._own_blobs)
+            excess -= await self._delete(self._wanted().to_delete(experts, excess, table_parts))
         if excess > 0:
             raise DiskFull(
                 f"{more_bytes} bytes of weights do not fit: {excess} too many for device.disk_mb, "
                 "and nothing more may be deleted. Raise it, or remove a model that is not served."
             )
 
-    def _choose(self, excess_bytes: int, present: set[str]) -> list[StoredBlob]:
-        """Return copies of that size, or all that may go. Raises ModelError."""
+    def _own_blobs(self) -> tuple[list[StoredBlob], dict[int, StoredBlob]]:
+        """Return the stored experts and parts of the n-gram table that only the open model uses.
+        Raises ModelError."""
         manifest = self._index.manifest
         if manifest is None:
-            return []
-        own = manifest.name, manifest.hash
+            return [], {}
+        own, present = (manifest.name, manifest.hash), self._store.blob_names()
         others = [each for each in self._store.models() if (each.name, each.hash) != own]
         used = {ref.sha256 for other in others for ref in other.blobs()}
 
@@ -93,7 +94,7 @@ class DiskBudget:
         blobs = [StoredBlob(ref.sha256, ref.bytes, self._index.lots[ref.sha256]) for ref in here]
         table = manifest.ngram_table.parts if manifest.ngram_table else ()
         parts = {at: StoredBlob(r.sha256, r.bytes, ()) for at, r in enumerate(table) if is_own(r)}
-        return self._wanted().to_delete(blobs, excess_bytes, parts)
+        return blobs, parts
 
     async def _delete(self, blobs: list[StoredBlob]) -> int:
         """Delete in a thread, because a busy disk takes seconds and must not delay heartbeats.
