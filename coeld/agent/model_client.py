@@ -325,8 +325,11 @@ class ModelClient:
         return True
 
     def _version_of(self, name: str) -> ModelHash:
-        """Return the hash to open. It is empty if the store fails; the engine then reports why."""
+        """Return the hash to open. It is empty if the store fails; the engine then reports why.
+        It is also empty if there is no choice, because parsing a manifest blocks the event loop."""
         try:
+            if self._chosen is None and not self.store.older_manifest_paths(name):
+                return ModelHash("")
             hashes = [manifest.hash for manifest in self.store.versions(name)]
         except ModelError:
             return ModelHash("")

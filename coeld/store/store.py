@@ -175,6 +175,9 @@ class Store:
     def manifest_path(self, name: str) -> Path:
         return self._models / f"{check_name(name)}.json"
 
+    def older_manifest_paths(self, name: str) -> list[Path]:
+        return [*self._models.glob(f"{check_name(name)}@*.json")]
+
     def lost_manifests(self) -> list[Path]:
         return state_files.lost_files(self._models, "*.json")
 
@@ -186,7 +189,7 @@ class Store:
     def versions(self, name: str) -> list[Manifest]:
         """Returns all versions that are here, the newest last. Raises as `manifest` does."""
         older = []
-        for path in self._models.glob(f"{check_name(name)}@*.json"):
+        for path in self.older_manifest_paths(name):
             with suppress(BadModelFile, UnknownModel):  # or removed a moment ago
                 older.append(self._read(path, name))
         return [*sorted(older, key=lambda manifest: manifest.release), self.manifest(name)]
@@ -422,7 +425,7 @@ class Store:
             blobs = self.blob_names()
             with suppress(BadModelFile):  # then any unused blob may be this model's
                 blobs = {ref.sha256 for each in self.versions(name) for ref in each.blobs()}
-            self._forget([*self._models.glob(f"{name}@*.json"), path], blobs)
+            self._forget([*self.older_manifest_paths(name), path], blobs)
             for left in set(self.partial.iterdir()) - set(self.imports()):
                 folders.discard(left)
 
@@ -430,7 +433,7 @@ class Store:
         """Removes all versions but the newest, with the blobs that only they need, and returns
         whether there were any. Other unused blobs may belong to a running import. Raises
         ModelError."""
-        if older := [*self._models.glob(f"{name}@*.json")]:
+        if older := self.older_manifest_paths(name):
             with self.lock():
                 refs = (ref for manifest in self.versions(name)[:-1] for ref in manifest.blobs())
                 self._forget(older, {ref.sha256 for ref in refs})

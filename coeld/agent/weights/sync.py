@@ -31,7 +31,7 @@ from coeld.agent.weights.rate import Rate
 from coeld.agent.weights.table_sync import TableSync
 from coeld.agent.weights.upgrade import Upgrader
 from coeld.errors import CoeldError, DiskFull, FetchFailed, ModelError
-from coeld.ids import Lot
+from coeld.ids import Lot, ModelHash
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotForm
 from coeld.store.manifest import Manifest
@@ -309,7 +309,7 @@ class ModelSync:
         be opened without, since the engine removes damaged blobs."""
         name = self._name
         if name in self._store.names():
-            for manifest in self._store.versions(name):
+            for manifest in (await self._read_versions()).values():
                 await self._fetch_trunk(manifest)
             return
         counts = Counter(release.model for release, _ in self._holders(name))
@@ -320,8 +320,16 @@ class ModelSync:
         if manifest.name != name:
             raise FetchFailed(f"what other devices list as {name} is {manifest.name}")
         await self._fetch_trunk(manifest)
-        adopt(self._store, manifest)
+        await asyncio.to_thread(adopt, self._store.view(), manifest)
         log.info("%s was fetched from the swarm", manifest.name)
+        await self._read_versions()
+
+    async def _read_versions(self) -> dict[ModelHash, Manifest]:
+        """Parse and hash the manifests in a thread, so that the event loop finds both cached. For a
+        large model that takes seconds, in which the device would send no heartbeat."""
+        return await asyncio.to_thread(
+            lambda: {manifest.hash: manifest for manifest in self._store.versions(self._name)}
+        )
 
     async def _fetch_trunk(self, manifest: Manifest) -> None:
         missing = self._downloader.missing(manifest.trunk_blobs() + manifest.text_blobs())

@@ -72,7 +72,7 @@ class Upgrader:
             await downloader.fetch(first_batch(missing), manifest.hash, parts, background=True)
             return True
         if manifest is not self._installed:
-            adopt(self._store, manifest)
+            await asyncio.to_thread(adopt, self._store.view(), manifest)
         rest = await asyncio.to_thread(downloader.missing, manifest.blobs())
         with contextlib.suppress(FetchFailed):  # perhaps no device has all of it
             if await downloader.fetch_optional(manifest, rest):
@@ -115,7 +115,7 @@ class Upgrader:
         if not changed:  # the model was removed from the store, and is still served
             return None
         if (name, *changed) != self._store_state:
-            self._installed = self._store.manifest(name)
+            self._installed = await asyncio.to_thread(self._store.manifest, name)
             self._store_state = name, *changed
         advertised = {release for release, _ in self._releases(name)}
         known = self._installed, self._target_manifest

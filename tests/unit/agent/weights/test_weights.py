@@ -9,15 +9,19 @@ from pathlib import Path
 import pytest
 
 from coeld.agent.http_client import HttpPeer
+from coeld.agent.model_client import ModelClient
+from coeld.agent.tasks import run_until
 from coeld.agent.weights import exchange, sync
 from coeld.agent.weights.rate import Rate
 from coeld.agent.weights.sync import ModelSync
 from coeld.errors import DiskFull, FetchFailed
 from coeld.ids import Lot
 from coeld.sizing.facts import ModelDemand
+from coeld.store import store as store_module
 from coeld.store.store import Store, free_bytes
 from coeld.swarm.events import Event, LoadFailed
 from coeld.swarm.update.disk import Wanted
+from coeld.wire.ipc import commands, events
 from coeld.wire.records import Release
 from tests.unit.agent.weights.test_blobs import complete, holding
 
@@ -78,6 +82,34 @@ def test_a_device_without_a_model_takes_the_swarms(tmp_path, tiny_store, tiny) -
     assert device.store.manifest("tiny").hash == tiny.hash
     assert all(device.store.has(ref) for ref in tiny.trunk_blobs() + tiny.text_blobs())
     assert not device.store.has(tiny.experts[0][0])
+
+
+def test_no_manifest_is_parsed_or_saved_in_the_loop(tmp_path, tiny_store, tiny, monkeypatch):
+    device, threads, orders = Device(tmp_path), [], []
+
+    def noting_the_thread(function):
+        return lambda *arguments: threads.append(threading.current_thread()) or function(*arguments)
+
+    for module, name in (store_module, "parse_manifest"), (sync, "adopt"):
+        monkeypatch.setattr(module, name, noting_the_thread(getattr(module, name)))
+    client = ModelClient(0, device.store, orders.append, device.events.append)
+
+    async def main() -> None:
+        client.engine_started(("", 0))
+        client.assign("tiny")
+        async with holding(tiny_store) as (holder, _server), asyncio.timeout(20):
+            device.holders, opened = [(tiny.release, holder)], asyncio.Event()
+            work = device.weights.run(lambda: None, lambda: client.open_if_there() and opened.set())
+            await run_until(opened.wait(), work)
+        client.handle(events.SlotOpened(0, "tiny", tiny.hash, 64))
+        assert client.model == tiny.demand()
+        client.store = Store(tmp_path)  # as after a restart
+        client.assign("tiny")
+
+    asyncio.run(main())
+    assert [type(order) for order in orders].count(commands.OpenSlot) == 2
+    assert threads
+    assert threading.current_thread() not in threads
 
 
 def test_a_device_that_is_to_serve_another_model_takes_none(tmp_path, tiny_store, tiny) -> None:
