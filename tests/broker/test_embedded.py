@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from coeld.agent.bus.broker import CLIENTS_MAX, SUBSCRIPTIONS_MAX, EmbeddedBroker
-from coeld.agent.bus.patches import close, write_while_open
+from coeld.agent.bus.patches import write_while_open
 from coeld.agent.bus.topics import Topics
 from coeld.errors import StartError
 from coeld.ids import NodeId
@@ -468,22 +468,6 @@ def test_a_socket_that_is_closed_before_it_could_write_is_not_watched() -> None:
         return failures
 
     assert asyncio.run(scenario()) == []
-
-
-def test_the_socket_is_closed_if_the_disconnect_is_cancelled() -> None:
-    async def scenario() -> None:
-        async with asyncio.timeout(WAIT_S), Station(1).on_air() as one:
-            client = await aiomqtt.Client("127.0.0.1", one.bus.port, identifier="c").__aenter__()
-            sock = client._client.socket()
-            client._client.on_socket_register_write = lambda *_: None  # DISCONNECT stays queued
-            closing = asyncio.create_task(close(client, WAIT_S))
-            await asyncio.sleep(0)
-            closing.cancel()
-            await asyncio.wait([closing])
-            assert closing.cancelled()
-            assert sock.fileno() == -1
-
-    asyncio.run(scenario())
 
 
 def test_a_new_address_that_is_told_before_the_old_link_ends_is_followed() -> None:

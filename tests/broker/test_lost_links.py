@@ -157,6 +157,22 @@ def test_a_bus_that_is_stopped_just_as_a_link_comes_up_ends(
     asyncio.run(scenario())
 
 
+def test_the_socket_is_closed_if_the_disconnect_is_cancelled() -> None:
+    async def scenario() -> None:
+        async with asyncio.timeout(WAIT_S), Station(1).on_air() as one:
+            client = await aiomqtt.Client("127.0.0.1", one.bus.port, identifier="c").__aenter__()
+            sock = client._client.socket()
+            client._client.on_socket_register_write = lambda *_: None  # DISCONNECT stays queued
+            closing = asyncio.create_task(close(client, WAIT_S))
+            await asyncio.sleep(0)
+            closing.cancel()
+            await asyncio.wait([closing])
+            assert closing.cancelled()
+            assert sock.fileno() == -1
+
+    asyncio.run(scenario())
+
+
 def old_garbage() -> weakref.ref:
     class Part:
         pass

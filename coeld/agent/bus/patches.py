@@ -1,7 +1,7 @@
 """Patches the MQTT libraries. All uses of their private parts are here.
 
-Each has a test in tests/broker/test_embedded.py that fails without it, and that a new version of
-the library has to pass.
+Each has a test in tests/broker that fails without it, and that a new version of the library
+has to pass.
 """
 
 import asyncio
