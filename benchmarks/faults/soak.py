@@ -11,6 +11,7 @@ Exit status 1 if that is not so.
 
 import argparse
 import json
+import signal
 import sys
 import time
 from collections import Counter, defaultdict
@@ -55,8 +56,8 @@ class Soak:
     def __init__(self, devices: list[HomeDevice], rng: Random) -> None:
         self._devices, self._rng = devices, rng
         self._texts = {prompt: transcribe(devices[0], prompt, TOKENS).text for prompt in PROMPTS}
-        for device in devices[1:]:  # a device's first answer loads code and the tokenizer for good
-            transcribe(device, PROMPTS[0], TOKENS)
+        for device in devices:
+            warm_up(device)
         self.questions: Counter[str] = Counter()
         self.held: defaultdict[tuple[str, int], list[Held]] = defaultdict(list)
         """After each round, by name and pid."""
@@ -117,6 +118,16 @@ class Soak:
                 pid = status[part]["pid"]
                 held = Held((anonymous_bytes(pid) - apart_bytes) / 1e6, handles(pid))
                 self.held[f"{device.name} {part}", pid].append(held)
+
+
+def warm_up(device: HomeDevice) -> None:
+    """Have the device forward one answer and coordinate one, which loads code and the tokenizer for
+    good. A request with an integer beyond 64 bits cannot be forwarded. Raises driver.Failed."""
+    transcribe(device, PROMPTS[0], TOKENS)
+    local = {"chat_template_kwargs": {"unused": 2**64}}
+    *_, last = driver.stream(device.socket, PROMPTS[0], TOKENS, **local)
+    if last["usage"]["x_coeld"]["coordinator"] != device.name:
+        raise driver.Failed(f"{device.name} has not coordinated its first answer")
 
 
 def handles(pid: int) -> int:
@@ -212,6 +223,7 @@ def main() -> int:
     if reason := missing():
         print(f"{reason}.", file=sys.stderr)
         return 2
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the lab is taken down
     try:
         with scratch(arguments.keep) as folder:
             return int(not run(folder, arguments.minutes, Random(arguments.seed)))
