@@ -121,8 +121,8 @@ class Soak:
 
 
 def warm_up(device: HomeDevice) -> None:
-    """Have the device forward one answer and coordinate one, which loads code and the tokenizer for
-    good. A request with an integer beyond 64 bits cannot be forwarded. Raises driver.Failed."""
+    """Load what a device loads at its first answers. It must coordinate the second itself, because
+    a request with an integer beyond 64 bits cannot be forwarded. Raises driver.Failed."""
     transcribe(device, PROMPTS[0], TOKENS)
     local = {"chat_template_kwargs": {"unused": 2**64}}
     *_, last = driver.stream(device.socket, PROMPTS[0], TOKENS, **local)

@@ -325,8 +325,8 @@ class ModelClient:
         return True
 
     def _version_of(self, name: str) -> ModelHash:
-        """Return the hash to open. It is empty if the store fails; the engine then reports why.
-        It is also empty if there is no choice, because parsing a manifest blocks the event loop."""
+        """Return the hash to open, or "" for the newest version. That spares the event loop parsing
+        the manifest of a model's only version. If the store fails, the engine reports why."""
         try:
             if self._chosen is None and not self.store.older_manifest_paths(name):
                 return ModelHash("")
