@@ -15,6 +15,7 @@ import logging
 import math
 import random
 import select
+import socket
 import threading
 import time
 from collections import defaultdict, deque
@@ -28,7 +29,7 @@ from coeld.engine.distributed.board import RouteBoard
 from coeld.engine.distributed.connection import Connection, Introduction
 from coeld.engine.distributed.frames import FrameKind, PeerReply
 from coeld.engine.distributed.paths import Paths
-from coeld.engine.distributed.sockets import DIAL_S, arrives, dial, peer_error
+from coeld.engine.distributed.sockets import DIAL_S, DIALS_MAX, arrives, dial, peer_error
 from coeld.errors import FrameError, Interrupted, PeerError, PeerGone, PeerRefused, PeerSlow
 from coeld.host.tcp import Address
 from coeld.ids import NodeId
@@ -79,7 +80,9 @@ class Peer(Connection):
         self.via: NodeId | None = None
         self.opened_s = time.monotonic()
         super().__init__(self._dial())
-        self._redial_s, self._redial_at_s = DIAL_S, time.monotonic() + DIAL_S
+        self._earlier: list[socket.socket] = []
+        """Holds the attempts to connect before `sock`. On a slow link one of them ends first."""
+        self._redial_at_s = time.monotonic() + DIAL_S
         self.connected = False
         self.replies = deque[PeerReply | PeerRefused]()
         self._unanswered, self._lock = 0, threading.RLock()
@@ -134,6 +137,10 @@ class Peer(Connection):
             exc.node = self.node
             raise
 
+    def close(self) -> None:
+        self._close_earlier()
+        super().close()
+
     def _receive(self) -> None:
         more = True
         while more:
@@ -152,13 +159,23 @@ class Peer(Connection):
             raise PeerGone(str(peer_error(exc)), self.node) from exc
 
     def _connect(self) -> None:
-        """The kernel would repeat a lost SYN only after a second."""
-        self.connected = self.connected or arrives(self.sock, 0.0, select.POLLOUT)
-        if not self.connected and time.monotonic() >= self._redial_at_s:
-            self.sock.close()
+        """Keep an attempt that has ended, or begin another one when it is due."""
+        if self.connected:
+            return
+        attempts = [self.sock, *self._earlier]  # `sock` comes first: it may have taken the HELLO
+        if ended := next((each for each in attempts if arrives(each, 0.0, select.POLLOUT)), None):
+            self.connected = True
+            self.use(ended)
+            self._earlier = [each for each in attempts if each is not ended]
+            self._close_earlier()
+        elif len(attempts) < DIALS_MAX and time.monotonic() >= self._redial_at_s:
             self.use(self._dial())
-            self._redial_s *= 2
-            self._redial_at_s = time.monotonic() + self._redial_s
+            self._earlier = attempts
+            self._redial_at_s = time.monotonic() + DIAL_S
+
+    def _close_earlier(self) -> None:
+        while self._earlier:
+            self._earlier.pop().close()
 
     def _deliver(self, kind: FrameKind, payload: memoryview) -> None:
         if self.hello is None and kind is FrameKind.ERROR:

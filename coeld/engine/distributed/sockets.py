@@ -2,8 +2,8 @@
 
 They get the short timers of coeld.host.retransmission. Those need `reno`, so small frames are sent
 under that; large ones, which need the whole of a lossy link, under what the system has
-(`Congestion`). A connection that is not made is begun anew after DIAL_S, then after twice as long
-each time: the kernel would repeat its first packet only after a second.
+(`Congestion`). The kernel repeats a lost SYN only after a second, so within that second further
+attempts to connect begin beside the first one.
 """
 
 import contextlib
@@ -23,7 +23,9 @@ from coeld.host.retransmission import (
 from coeld.host.tcp import begin_connect, tcp_info
 
 DIAL_S: Final = 0.1
-"""The first attempt to connect gets this long."""
+"""Attempts to connect begin this far apart."""
+DIALS_MAX: Final = 10
+"""After this many attempts the kernel's own retransmissions take over."""
 OPTIONS: Final = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),

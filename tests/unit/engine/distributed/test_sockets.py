@@ -1,6 +1,7 @@
 """Connections whose first packet gets lost: a listener whose queue is full drops it, as bad links
 do. The kernel alone would try again after a second."""
 
+import math
 import select
 import socket
 import time
@@ -27,7 +28,7 @@ def crowd():
 
 
 def test_a_call_does_not_wait_for_the_kernel_to_connect_again(crowd) -> None:
-    assert sockets.DIAL_S < KERNEL_S / 4, "the first two retries come before the kernel's"
+    assert sockets.DIAL_S * sockets.DIALS_MAX == KERNEL_S, "the attempts fill the kernel's pause"
     deadline_s = time.monotonic() + TIMEOUT_S
     connection = Peer(SERVER, crowd.address, introduction(CALLER))
     first = connection.sock
@@ -49,6 +50,37 @@ def test_a_call_does_not_wait_for_the_kernel_to_connect_again(crowd) -> None:
         connection.pump()
         assert (connection.sock, connection.connected) == (sock, True)
     connection.close()
+
+
+def attempt(connection: Peer) -> socket.socket:
+    """Lets the next attempt be due at once, and no further one. Returns the newest."""
+    connection._redial_at_s = 0.0
+    connection.pump()
+    connection._redial_at_s = math.inf
+    return connection.sock
+
+
+def test_an_earlier_attempt_that_connects_is_used_and_the_others_are_closed(crowd) -> None:
+    never = Crowd()
+    with never.listener, Peer(SERVER, crowd.address, introduction(CALLER)) as connection:
+        first, connection.address = connection.sock, never.address
+        later = [attempt(connection), attempt(connection)]
+        crowd.free()
+        assert sockets.arrives(first, TIMEOUT_S, select.POLLOUT)
+        connection.pump()
+        assert (connection.sock, connection.connected) == (first, True)
+        assert [each.fileno() for each in later] == [-1, -1]
+        with crowd.listener.accept()[0] as accepted:
+            assert accepted.recv(len(MAGIC)) == MAGIC
+        never.free()
+
+
+def test_the_attempts_are_limited_and_end_with_the_connection(crowd) -> None:
+    with Peer(SERVER, crowd.address, introduction(CALLER)) as connection:
+        made = {connection.sock, *(attempt(connection) for _ in range(2 * sockets.DIALS_MAX))}
+        assert sum(each.fileno() >= 0 for each in made) == sockets.DIALS_MAX
+    assert {each.fileno() for each in made} == {-1}
+    crowd.free()
 
 
 def test_a_kernel_that_cannot_be_told_to_send_again_sooner_will_do() -> None:
