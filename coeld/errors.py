@@ -178,3 +178,8 @@ class Diverged(Interrupted):
 
 class FrameError(PeerError):
     """The bytes received are not a valid frame or message."""
+
+
+def is_store_locked(error: Exception) -> bool:
+    """Return whether a change of the store failed only because another one was under way."""
+    return isinstance(error.__context__, BlockingIOError)

@@ -12,7 +12,7 @@ from coeld.agent.alias_file import add_aliases
 from coeld.agent.replica import Replica
 from coeld.agent.tasks import aligned_delay_s, wait_at_most
 from coeld.agent.weights.adoption import keep
-from coeld.errors import CoeldError
+from coeld.errors import CoeldError, is_store_locked
 from coeld.importing.sources.catalogue import entry_for
 from coeld.importing.sources.names import alias_name, installed_name, model_name
 from coeld.sizing.context import request_sizes
@@ -199,7 +199,7 @@ class Library:
             await asyncio.to_thread(owner.remove, name)
             log.info("%s was removed", name)
         except (CoeldError, OSError) as exc:
-            if isinstance(exc.__context__, BlockingIOError):
+            if is_store_locked(exc):
                 return
             if name in self._installed_ns():  # else a daemon that shares the store was first
                 self.not_deleted[name] = str(exc)

@@ -18,7 +18,7 @@ from coeld.agent.tasks import aligned_delay_s
 from coeld.agent.weights.adoption import adopt
 from coeld.agent.weights.exchange import fetch, fetch_manifest
 from coeld.agent.weights.transfers import Transfers
-from coeld.errors import CoeldError, DiskFull, FetchFailed, ModelError
+from coeld.errors import CoeldError, DiskFull, FetchFailed, ModelError, is_store_locked
 from coeld.store.damage import AnyManifest, files_of
 from coeld.store.encoders import Encoders, parse_encoder_manifest
 from coeld.store.folders import is_read_only
@@ -91,7 +91,7 @@ class Replication:
                     await self._step(served)
                     self._retry_at_s.pop(name, None)
                 except (CoeldError, OSError) as exc:
-                    if isinstance(exc.__context__, BlockingIOError):  # the store is locked
+                    if is_store_locked(exc):
                         continue
                     self._retry_at_s[name] = time.monotonic() + RETRY_S
                     self._library.warn_once(f"this device's copy of {name} is not up to date", exc)

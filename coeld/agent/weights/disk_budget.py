@@ -10,12 +10,13 @@ loop must accept peers' connections within the call deadline.
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 from random import Random
 from typing import Final
 
 from coeld.agent.weights.blob_index import BlobIndex
-from coeld.errors import DiskFull
+from coeld.errors import DiskFull, ModelError, is_store_locked
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store, free_bytes
 from coeld.swarm.update.disk import StoredBlob, Wanted
@@ -24,6 +25,10 @@ MARGIN_BYTES: Final = 64 << 20
 """Downloads stop this far before the reserve, so that a growing log does not use it at once."""
 DELETE_BATCH: Final = 16
 """A thread deletes this many files at a time. A shutdown waits for one batch."""
+LOCK_WAIT_S: Final = 5.0
+"""A download that needs room waits this long for a locked store. Saving a large manifest takes a
+second or two; an import takes too long to wait for."""
+LOCK_POLL_S: Final = 0.25
 
 log = logging.getLogger(__name__)
 
@@ -58,8 +63,16 @@ class DiskBudget:
         return min(free, self.limit_bytes - await asyncio.to_thread(self._store.used_bytes))
 
     async def require(self, size_bytes: int) -> None:
-        """Make sure that a download fits both the budget and the disk. Raises DiskFull."""
-        await self.make_room(size_bytes)
+        """Make sure that a download fits both the budget and the disk. Raises ModelError."""
+        until_s = time.monotonic() + LOCK_WAIT_S
+        while True:
+            try:
+                await self.make_room(size_bytes)  # chooses anew: a saved model may use the copies
+                break
+            except ModelError as exc:
+                if not is_store_locked(exc) or time.monotonic() >= until_s:
+                    raise
+            await asyncio.sleep(LOCK_POLL_S)
         self._store.require_free(size_bytes + MARGIN_BYTES)
 
     async def make_room(self, more_bytes: int) -> None:
