@@ -29,7 +29,7 @@ from coeld.engine.distributed.board import RouteBoard
 from coeld.engine.distributed.connection import Connection, Introduction
 from coeld.engine.distributed.frames import FrameKind, PeerReply
 from coeld.engine.distributed.paths import Paths
-from coeld.engine.distributed.sockets import DIAL_S, DIALS_MAX, arrives, dial, peer_error
+from coeld.engine.distributed.sockets import DIAL_S, DIALS_MAX, REDIAL_S, arrives, dial, peer_error
 from coeld.errors import FrameError, Interrupted, PeerError, PeerGone, PeerRefused, PeerSlow
 from coeld.host.tcp import Address
 from coeld.ids import NodeId
@@ -81,7 +81,7 @@ class Peer(Connection):
         self.opened_s = time.monotonic()
         super().__init__(self._dial())
         self._earlier: list[socket.socket] = []
-        """Holds the attempts to connect before `sock`. On a slow link one of them ends first."""
+        """Holds the open attempts to connect before `sock`, the newest first."""
         self._redial_at_s = time.monotonic() + DIAL_S
         self.connected = False
         self.replies = deque[PeerReply | PeerRefused]()
@@ -165,16 +165,19 @@ class Peer(Connection):
         attempts = [self.sock, *self._earlier]  # `sock` comes first: it may have taken the HELLO
         if ended := next((each for each in attempts if arrives(each, 0.0, select.POLLOUT)), None):
             self.connected = True
-            self.use(ended)
+            if ended is not self.sock:
+                self.use(ended)
             self._earlier = [each for each in attempts if each is not ended]
             self._close_earlier()
-        elif len(attempts) < DIALS_MAX and time.monotonic() >= self._redial_at_s:
+        elif time.monotonic() >= self._redial_at_s:
             self.use(self._dial())
             self._earlier = attempts
-            self._redial_at_s = time.monotonic() + DIAL_S
+            self._close_earlier(keep=DIALS_MAX - 1)
+            pause_s = DIAL_S if len(attempts) < DIALS_MAX else REDIAL_S
+            self._redial_at_s = time.monotonic() + pause_s
 
-    def _close_earlier(self) -> None:
-        while self._earlier:
+    def _close_earlier(self, keep: int = 0) -> None:
+        while len(self._earlier) > keep:
             self._earlier.pop().close()
 
     def _deliver(self, kind: FrameKind, payload: memoryview) -> None:

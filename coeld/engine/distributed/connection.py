@@ -54,7 +54,8 @@ class Connection:
     """Sends and receives frames. One thread uses it at a time, except for `hang_up`."""
 
     def __init__(self, sock: socket.socket) -> None:
-        self.use(sock)
+        prepare(sock)
+        self.sock, self._congestion = sock, Congestion(sock)
         self.message_bytes_max = 0
         """Larger frames are refused before there is room for them."""
         self._out: Pieces = []
@@ -67,9 +68,10 @@ class Connection:
         self._hung_up = False
 
     def use(self, sock: socket.socket) -> None:
-        """Go on with this socket."""
+        """Go on with another socket to the same address, before anything has been sent."""
         prepare(sock)
-        self.sock, self._congestion = sock, Congestion(sock)
+        self.sock = sock
+        self._congestion.move_to(sock)
 
     def __enter__(self) -> Self:
         return self

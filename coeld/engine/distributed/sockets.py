@@ -25,7 +25,9 @@ from coeld.host.tcp import begin_connect, tcp_info
 DIAL_S: Final = 0.1
 """Attempts to connect begin this far apart."""
 DIALS_MAX: Final = 10
-"""After this many attempts the kernel's own retransmissions take over."""
+"""This many attempts stay open, because on a slow link an earlier one connects first."""
+REDIAL_S: Final = 0.5
+"""Further attempts replace the oldest at this interval, before the kernel ends it after 7 s."""
 OPTIONS: Final = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
@@ -63,7 +65,15 @@ class Congestion:
         """Switch the congestion control before a frame of `size` bytes."""
         if (size <= SMALL_BYTES) is not self._small:
             self._small = not self._small
-            use_congestion(self._sock, b"reno" if self._small else self._usual)
+            self._apply()
+
+    def move_to(self, sock: socket.socket) -> None:
+        """Give another socket the present choice, and all later ones."""
+        self._sock = sock
+        self._apply()
+
+    def _apply(self) -> None:
+        use_congestion(self._sock, b"reno" if self._small else self._usual)
 
 
 def prepare(sock: socket.socket) -> None:

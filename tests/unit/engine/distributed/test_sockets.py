@@ -70,15 +70,19 @@ def test_an_earlier_attempt_that_connects_is_used_and_the_others_are_closed(crow
         connection.pump()
         assert (connection.sock, connection.connected) == (first, True)
         assert [each.fileno() for each in later] == [-1, -1]
+        connection.queue([bytes(sockets.SMALL_BYTES + 1)])
+        assert control(first) == control(crowd.listener)
         with crowd.listener.accept()[0] as accepted:
             assert accepted.recv(len(MAGIC)) == MAGIC
         never.free()
 
 
-def test_the_attempts_are_limited_and_end_with_the_connection(crowd) -> None:
+def test_only_the_newest_attempts_stay_open_and_they_end_with_the_connection(crowd) -> None:
     with Peer(SERVER, crowd.address, introduction(CALLER)) as connection:
-        made = {connection.sock, *(attempt(connection) for _ in range(2 * sockets.DIALS_MAX))}
-        assert sum(each.fileno() >= 0 for each in made) == sockets.DIALS_MAX
+        made = [connection.sock, *(attempt(connection) for _ in range(2 * sockets.DIALS_MAX))]
+        still_open = [each for each in made if each.fileno() >= 0]
+        assert still_open == made[-sockets.DIALS_MAX :]
+        assert {control(each) for each in still_open} == {b"reno"}, "the HELLO is a small frame"
     assert {each.fileno() for each in made} == {-1}
     crowd.free()
 
