@@ -19,7 +19,7 @@ ATTEMPTS_S: Final = (0.07, 0.07, 0.07, 0.3, 1.5)
 """Each SYN is given this long. The kernel would repeat a lost one only after a second."""
 IP_FREEBIND: Final = 15
 """This Linux option binds an address that does not exist yet. It also applies to IPv6 sockets."""
-TCP_INFO: Final = struct.Struct("=7xB16xI40xI28xI40xI12xQ")
+TCP_INFO: Final = struct.Struct("=2xB4xB16xI40xI28xI40xI12xQ")
 """Unpacks the fields of Linux's struct tcp_info that `tcp_info` reads."""
 SOCKET_ERRORS: Final = OSError, ValueError
 """The socket of a closed uvloop transport raises the second."""
@@ -123,6 +123,8 @@ class TcpInfo(NamedTuple):
     """The sender had too little to send, so `bytes_per_s` is a lower bound."""
     pending: bool
     """Some bytes are not sent or not acknowledged yet."""
+    timed_out: bool
+    """The retransmission timer has expired since the last acknowledgment of new data."""
     rtt_s: float
     retransmissions: int
     bytes_per_s: int
@@ -134,6 +136,7 @@ def tcp_info(sock: socket.socket) -> TcpInfo:
     except SOCKET_ERRORS:
         data = b""
     fields = TCP_INFO.unpack(data.ljust(TCP_INFO.size, b"\0"))
-    flags, unacked, rtt_us, retransmissions, unsent, bytes_per_s = fields
+    timeouts, flags, unacked, rtt_us, retransmissions, unsent, bytes_per_s = fields
     pending = unacked + unsent > 0
-    return TcpInfo(bool(flags & 1), pending, rtt_us * 1e-6, retransmissions, bytes_per_s)
+    rtt_s = rtt_us * 1e-6
+    return TcpInfo(bool(flags & 1), pending, timeouts > 0, rtt_s, retransmissions, bytes_per_s)

@@ -64,7 +64,13 @@ class Coordinating:
         def answer(send: SendFrame) -> Coroutine[Any, Any, None]:
             return run_until(self._beat(entry, send), self._answer(request, entry, send))
 
-        return _FramesResponse(answer)
+        return _FramesResponse(answer, self._silence_s())
+
+    def _silence_s(self) -> float:
+        """Return after how long a silence of this device an entry turns to another coordinator."""
+        tables = (slot.placement.table for slot in self._node.slots if slot.placement)
+        grace_s = max((table.grace_s.get(self._forwarder.me, 0.0) for table in tables), default=0.0)
+        return self._forwarder.members.deadline_s + grace_s
 
     def _sender(self, request: Request) -> NodeId:
         """Raises HTTPException."""
@@ -130,10 +136,16 @@ class Coordinating:
 
 
 class _FramesResponse(Response):
-    """Begins before the request's body is read, so that beats cover a long upload."""
+    """Begins before the request's body is read, so that beats cover a long upload.
 
-    def __init__(self, answer: Callable[[SendFrame], Coroutine[Any, Any, None]]) -> None:
-        self._answer = answer
+    The answer is cancelled when its frames have not arrived for `silence_s`. The entry has then
+    continued it elsewhere, often on the same devices, and cannot say so over a cut link.
+    """
+
+    def __init__(
+        self, answer: Callable[[SendFrame], Coroutine[Any, Any, None]], silence_s: float
+    ) -> None:
+        self._answer, self._silence_s = answer, silence_s
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def write(body: bytes) -> None:
@@ -141,7 +153,7 @@ class _FramesResponse(Response):
 
         writer = FrameWriter(scope["state"]["socket"], write)
         await send({"type": "http.response.start", "status": 200})
-        await run_until(writer.run(), self._answer(writer.put))
+        await run_until(writer.run(self._silence_s), self._answer(writer.put))
         await send({"type": "http.response.body", "body": bytes(writer.queued)})
 
 

@@ -7,6 +7,7 @@ Nagle's algorithm does not suffice, because TCP's loss recovery sends data that 
 
 import asyncio
 import socket
+import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -38,12 +39,22 @@ class FrameWriter:
         self.queued += encode_frame(frame)
         self._added.set()
 
-    async def run(self) -> None:
-        while await self._added.wait():
-            while tcp_info(self._sock).pending:  # noqa: ASYNC110 - no event reports an ACK
-                await asyncio.sleep(POLL_S)
+    async def run(self, silence_s: float) -> None:
+        """Return when retransmissions have had no ACK for `silence_s`. An entry that only reads
+        slowly still acknowledges, and is waited for."""
+        while await self._added.wait() and await self._is_acknowledged(silence_s):
             self._added.clear()
             data = bytes(self.queued)
             await self._write(data)
             del self.queued[: len(data)]
             self._written.set()
+
+    async def _is_acknowledged(self, silence_s: float) -> bool:
+        until_s = time.monotonic() + silence_s
+        while (info := tcp_info(self._sock)).pending:  # no event reports an ACK
+            if not info.timed_out:
+                until_s = time.monotonic() + silence_s
+            elif time.monotonic() >= until_s:
+                return False
+            await asyncio.sleep(POLL_S)
+        return True

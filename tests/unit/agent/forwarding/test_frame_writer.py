@@ -32,7 +32,7 @@ def test_frames_wait_for_the_ack_and_then_go_together(ends, monkeypatch) -> None
     async def main() -> None:
         written = asyncio.Queue()
         writer = FrameWriter(sender, written.put)
-        running = asyncio.create_task(writer.run())
+        running = asyncio.create_task(writer.run(silence_s=60))
         await writer.put(FRAMES[0])
         await writer.put(FRAMES[1])
         third = asyncio.create_task(writer.put(FRAMES[2]))
