@@ -67,7 +67,7 @@ class Coordinating:
         return _FramesResponse(answer, self._silence_s())
 
     def _silence_s(self) -> float:
-        """Return after how long a silence of this device an entry turns to another coordinator."""
+        """Return how long an entry waits for this device, if both have the same deadline."""
         tables = (slot.placement.table for slot in self._node.slots if slot.placement)
         grace_s = max((table.grace_s.get(self._forwarder.me, 0.0) for table in tables), default=0.0)
         return self._forwarder.members.deadline_s + grace_s

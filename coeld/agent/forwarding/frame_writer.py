@@ -42,14 +42,15 @@ class FrameWriter:
     async def run(self, silence_s: float) -> None:
         """Return when retransmissions have had no ACK for `silence_s`. An entry that only reads
         slowly still acknowledges, and is waited for."""
-        while await self._added.wait() and await self._is_acknowledged(silence_s):
+        while await self._added.wait() and await self._wait_for_ack(silence_s):
             self._added.clear()
             data = bytes(self.queued)
             await self._write(data)
             del self.queued[: len(data)]
             self._written.set()
 
-    async def _is_acknowledged(self, silence_s: float) -> bool:
+    async def _wait_for_ack(self, silence_s: float) -> bool:
+        """Return whether everything that was written has been acknowledged."""
         until_s = time.monotonic() + silence_s
         while (info := tcp_info(self._sock)).pending:  # no event reports an ACK
             if not info.timed_out:

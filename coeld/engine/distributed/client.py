@@ -159,7 +159,7 @@ class Peer(Connection):
             raise PeerGone(str(peer_error(exc)), self.node) from exc
 
     def _connect(self) -> None:
-        """Keep an attempt that has ended, or begin another one when it is due."""
+        """Use an attempt that has connected or failed, or else begin another one when it is due."""
         if self.connected:
             return
         attempts = [self.sock, *self._earlier]  # `sock` comes first: it may have taken the HELLO

@@ -27,7 +27,7 @@ DIAL_S: Final = 0.1
 DIALS_MAX: Final = 10
 """This many attempts stay open, because on a slow link an earlier one connects first."""
 REDIAL_S: Final = 0.5
-"""Further attempts replace the oldest at this interval, before the kernel ends it after 7 s."""
+"""Further attempts replace the oldest at this interval. With LOSSES it would time out after 7 s."""
 OPTIONS: Final = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
