@@ -21,6 +21,7 @@ BENCHMARKS = {
     "distributed.switch_queue": "what a switch with little memory costs a prefill (root)",
     "distributed.following": "what a layout gains that follows the workload (root)",
     "distributed.forwarding": "what running each request on the best member gains (root)",
+    "distributed.busy": "what other programs on one device cost, and a slow core (root)",
     "distributed.takeover": "the pause at the loss of a coordinator, and of another rank (root)",
     "distributed.pruning": "prefill speed against KL divergence with pruning by depth (root)",
     "distributed.footprint": "the memory, processor time and traffic of an idle device (root)",

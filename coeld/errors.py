@@ -167,10 +167,6 @@ class Interrupted(PeerRefused):
     """A group has lost the rank in `node`. The next attempt uses that rank's standby."""
 
 
-class Regroup(Interrupted):
-    """A rank answers, but holds up its group."""
-
-
 class Diverged(Interrupted):
     """The ranks of a group have computed different results. `node` is a rank that the majority
     contradicts, or None if there is no majority."""

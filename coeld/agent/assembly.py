@@ -21,7 +21,7 @@ from coeld.agent.repair.self_repair import SelfRepair
 from coeld.agent.request_queue import RequestQueue
 from coeld.agent.verdict import protocol_split
 from coeld.agent.weights.transfers import Transfers
-from coeld.host.cgroups import core_share, usable_cores
+from coeld.host.cgroups import core_share, cpu_mask, usable_cores
 from coeld.host.places import Places
 from coeld.host.state_dir import Identity
 from coeld.ids import NodeId
@@ -160,6 +160,8 @@ def _node_config(reach: Endpoint, name: str, mqtt_port: int) -> NodeConfig:
         requantize=config.memory.narrow,
         idle_s=config.model.idle_s,
         cores=core_share(config.engine.threads or usable_cores()),
+        cpu_mask=cpu_mask(),
+        requests_max=config.engine.requests_max,
     )
 
 

@@ -90,7 +90,7 @@ class EngineClient:
         self._stats_changed = asyncio.Event()
         self.kernels: Kernels | None = None
         """This is None until an engine has got ready."""
-        self._missed_pings = 0
+        self._missed_pings, self._pong = 0, events.Pong()
         self._pauses_until_s = 0.0
         """The engine has announced that it may answer no pings until then."""
         self.restarts = 0
@@ -112,7 +112,10 @@ class EngineClient:
         kernels = self.kernels
         speeds = kernels.speeds(routed)
         offers = (slot.gpu.offer(*speeds) for slot in self.slots if slot.gpu.state == "active")
-        return Speeds(*speeds, kernels.cut_us, kernels.clock_mhz, next(offers, None))
+        gpu, pong = next(offers, None), self._pong
+        return Speeds(
+            *speeds, kernels.cut_us, kernels.clock_mhz, gpu, pong.threads, pong.work_factor
+        )
 
     @property
     def gpu_shared_bytes(self) -> int:
@@ -285,7 +288,7 @@ class EngineClient:
                 for slot in self.slots:
                     slot.requests.deliver(event)
             case events.Pong():
-                self._missed_pings = 0
+                self._missed_pings, self._pong = 0, event
             case events.Pausing(longest_s):
                 self._missed_pings = 0
                 self._pauses_until_s = asyncio.get_running_loop().time() + longest_s

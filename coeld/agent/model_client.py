@@ -13,6 +13,7 @@ from typing import Final, assert_never
 from msgspec import structs
 
 from coeld.agent.engine_requests import PendingRequests, SendCommand, new_id, unexpected
+from coeld.agent.forwarding.tally import AnswerTally
 from coeld.errors import EngineGone, ModelError, NoModel, Starting, Updating
 from coeld.ids import Lot, ModelHash, NodeId
 from coeld.sizing.facts import ModelDemand
@@ -20,7 +21,6 @@ from coeld.sizing.lot_sets import LotForm
 from coeld.store.store import Store
 from coeld.swarm.events import (
     Admit,
-    Answered,
     BackendChosen,
     Drained,
     DropLots,
@@ -113,17 +113,22 @@ class ModelClient:
         """Yield the events of an answer; closing the generator cancels it. Raises CoeldError."""
         self._require_model()
         began_s = time.monotonic()
-        with self.requests.start(commands.Generate(self.index, new_id(), ask)) as output:
-            while True:
-                event = await output.receive()
-                if not isinstance(event, AnswerEvent):
-                    raise unexpected(event)
-                if isinstance(event, Done):
-                    new = event.prompt_tokens - event.cached_tokens
-                    self.emit(Answered(new, event.completion_tokens, time.monotonic() - began_s))
-                yield event
-                if isinstance(event, Done):
-                    return
+        tally = AnswerTally(is_timed=not (ask.relayed and ask.relayed.tokens))
+        try:
+            with self.requests.start(commands.Generate(self.index, new_id(), ask)) as output:
+                while True:
+                    event = await output.receive()
+                    if not isinstance(event, AnswerEvent):
+                        raise unexpected(event)
+                    tally.add(event)
+                    tally.is_timed &= len(self.requests) <= 1
+                    if isinstance(event, Done):
+                        break
+                    yield event
+        finally:
+            if answered := tally.result(time.monotonic() - began_s):
+                self.emit(answered)
+        yield event
 
     async def embed(
         self,

@@ -127,7 +127,10 @@ def _ready(status: DaemonStatus) -> Verdict:
         return Verdict("ready", f"{_model(status)} is unloaded, and the next request loads it.")
     count = len(present(status))
     where = "this device" if count == 1 else f"a swarm of {count} devices"
-    return Verdict("ready", f"{_model(status)} can answer on {where}.")
+    summary = f"{_model(status)} can answer on {where}."
+    if count > 1 and (busy := [one for one in present(status) if one.busy]):
+        summary += f" Other programs keep {_names(busy)} busy."
+    return Verdict("ready", summary)
 
 
 def _impairments(status: DaemonStatus, now: float) -> Iterator[Verdict]:

@@ -133,7 +133,8 @@ class Engine:
                     sys.stderr.write("The engine hangs, and ends so that it is restarted.\n")
                     faulthandler.dump_traceback()
                     os._exit(EXIT_BUG)
-                self._link.send(Pong())
+                factors = (model.runner.speed.factor for model in self._models())
+                self._link.send(Pong(self._options.threads, min(factors, default=1.0)))
             case SetHealth(finding):
                 self._health.merge(finding)
             case SetPaths(paths, mb_per_s):

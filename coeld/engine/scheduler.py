@@ -372,7 +372,8 @@ class Scheduler:
     def _route(self) -> Route:
         """Return the best route. It is cached, because every token needs it."""
         held = self._local.experts.held
-        inputs = self._board.version, held.bits, held.requantized, held.cold, self.router.avoided
+        devices = self.router.avoided, self.router.needed
+        inputs = self._board.version, held.bits, held.requantized, held.cold, devices
         route = self._cached_route
         if route is None or inputs != self._route_inputs:
             route = self._cached_route = self.router.route()

@@ -67,6 +67,11 @@ def usable_cores(root: Path = ROOT) -> int:
     return max(1, min(allowed, round(cpu_cores(root) or allowed)))
 
 
+def cpu_mask() -> int:
+    """Returns this process's affinity as `NodeConfig.cpu_mask`."""
+    return sum({1 << cpu % 48 for cpu in os.sched_getaffinity(0)})
+
+
 def core_share(threads: int, root: Path = ROOT) -> CoreShare:
     """Returns the share of the machine's cores that `threads` can use within the quota, or UNSHARED
     if the machine cannot be identified. Several daemons on one machine share its cores, which

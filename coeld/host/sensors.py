@@ -3,10 +3,12 @@
 The default memory budget is what the engine has or could still get, less a reserve. A configured
 budget applies as far as the memory exists. The speeds are those that the engine measured for its
 kernels. They are lowered in proportion while the clock is throttled, so that the swarm gives this
-device less work. coeld.swarm.perception decides which changes are published.
+device less work. Any further slowdown is measured, as the `Pace`.
+coeld.swarm.perception decides which changes are published.
 """
 
 import logging
+import os
 import time
 from collections import Counter, deque
 from dataclasses import asdict
@@ -17,12 +19,13 @@ import psutil
 
 from coeld.host.battery import read_battery, spares
 from coeld.host.clock import Heat, HeatSensor
+from coeld.host.contention import ContentionSensor
 from coeld.host.disk import blocked_for_service
 from coeld.host.gpu import GpuSensor
 from coeld.host.memory import RESERVE_BYTES, anonymous_bytes, default_budget_bytes, read_memory
 from coeld.host.small_files import ROOT
 from coeld.sizing.context import CACHE_SHARE
-from coeld.sizing.facts import GpuOffer, Resources
+from coeld.sizing.facts import FULL_PACE, GpuOffer, Pace, Resources
 from coeld.store.store import free_bytes
 from coeld.wire.status_host import (
     REMEDIES,
@@ -56,6 +59,9 @@ class Speeds(NamedTuple):
     clock_mhz: int = 0
     """The processor was allowed this clock during the measurement."""
     gpu: GpuOffer | None = None
+    threads: int = 0
+    work_factor: float = 1.0
+    """Real work runs at this part of its best speed."""
 
 
 UNKNOWN: Final = Speeds()
@@ -139,6 +145,7 @@ class Sensors:
         self._load_percent = psutil.cpu_percent()
         self._room_bytes = float(read_memory(root).available_bytes)
         self._sparing = False
+        self._contention = ContentionSensor(root)
         self._history = HeatHistory()
         self._shown: tuple[MemoryStatus, HeatStatus, BatteryStatus | None] | None = None
 
@@ -154,9 +161,8 @@ class Sensors:
         self._room_bytes += SMOOTHING * (memory.available_bytes + held - self._room_bytes)
         self._load_percent += SMOOTHING * (psutil.cpu_percent() - self._load_percent)
         self._sparing = spares(battery, self._battery_least_percent, self._sparing)
-        kernel, row, cut_us, measured_mhz, gpu = speeds
         self._history.add(heat)
-        pace = self._history.pace(measured_mhz)
+        clock = self._history.pace(speeds.clock_mhz)
         cache_bytes = self._cache_bytes or int(memory.total_bytes * CACHE_SHARE)
         fresh = Resources(
             memory_budget_bytes=self._budget(),
@@ -164,18 +170,19 @@ class Sensors:
             spare_bytes=min(int(self._room_bytes) - self._budget(), cache_bytes + RESERVE_BYTES),
             cache_bytes=cache_bytes,
             cpu_load_percent=min(100, max(0, round(self._load_percent))),
-            kernel_mb_per_s=round(kernel * pace),
-            row_mb_per_s=round(row * pace),
-            cut_us=round(cut_us / pace),
+            kernel_mb_per_s=round(speeds.kernel_mb_per_s * clock),
+            row_mb_per_s=round(speeds.row_mb_per_s * clock),
+            cut_us=round(speeds.cut_us / clock),
             gpu_name=self._first_gpu.name,
             gpu_memory_bytes=self._first_gpu.memory_total_bytes or 0,
-            gpu=gpu and gpu.slowed(pace),
+            gpu=speeds.gpu and speeds.gpu.slowed(clock),
             memory_pressure_percent=memory.pressure_percent,
             sparing=self._sparing or not within(self._hours, time.localtime()),
             disk_mb_per_s=self.disk_mb_per_s,
             offload_bytes=self.offload_bytes,
             disk_free_bytes=free_bytes(self._store_dir),
             celsius=min(200, max(0, heat.celsius or 0)),
+            pace=self._pace(speeds, engine_pid, clock),
         )
         self._shown = (
             MemoryStatus(**asdict(memory), budget_bytes=fresh.memory_budget_bytes),
@@ -192,6 +199,18 @@ class Sensors:
         store = self._store_dir
         disk = DiskStatus(free_bytes(store), self.disk_mb_per_s, blocked_for_service(store))
         return SensorsStatus(*self._shown, disk, list(self._gpus.read()))
+
+    def _pace(self, speeds: Speeds, engine_pid: int | None, clock: float) -> Pace:
+        """`clock` is the part of a slowdown that the offered speeds contain already."""
+        if not (engine_pid and speeds.threads):
+            return FULL_PACE
+        try:
+            cpus = os.sched_getaffinity(engine_pid)
+        except OSError:  # it has just ended
+            return FULL_PACE
+        share = self._contention.share(engine_pid, cpus, speeds.threads)
+        work = min(1.0, speeds.work_factor / clock)
+        return Pace(max(1, round(100 * min(share, work))), busy=share < work)
 
     def _budget(self) -> int:
         return int(

@@ -19,7 +19,7 @@ from coeld.ids import NodeId
 from coeld.planning.toml_file import shipped
 from coeld.settings.toml_text import Line, parse_toml, read_toml
 from coeld.sizing.context import CACHE_SHARE
-from coeld.sizing.facts import UNSHARED, CoreShare, ModelDemand
+from coeld.sizing.facts import FULL_PACE, UNSHARED, CoreShare, ModelDemand, Pace
 from coeld.sizing.shares import GROUP_MAX
 from coeld.swarm.deployment.cost import LAYER_PERCENT
 from coeld.swarm.deployment.fleet import CUT_US, FleetLink, both_ways
@@ -91,6 +91,9 @@ class Machine:
     """`Resources` explains these two. They are 0 if not known."""
     available_bytes: int = 0
     """coeld can have this much of its memory; 0 means not known."""
+    pace: Pace = FULL_PACE
+    requests_max: int = 0
+    """`FleetDevice` explains these two."""
 
     @property
     def memory_known(self) -> bool:
@@ -284,6 +287,8 @@ def _running_machine(member: MemberStatus) -> Machine:
         spare_bytes=member.spare_bytes,
         cache_bytes=member.cache_bytes,
         cores=member.cores,
+        pace=Pace(member.speed_percent, member.busy),
+        requests_max=member.requests_max,
         disk_mb_per_s=disk_mb_per_s,
         offload_bytes=member.offload_bytes if disk_mb_per_s else member.disk_free_bytes,
     )

@@ -31,6 +31,7 @@ SSD_MB_PER_S: Final = 800
 """An NVMe SSD reads this fast on one lane of PCIe 3, as on a Raspberry Pi 5."""
 LONG_PROMPT_TOKENS: Final = 8000
 """Coding agents and voice assistants begin with prompts of about this length."""
+CORRECTION: Final = "correction"
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +50,8 @@ class Workload:
     """A running swarm may have measured this; see `Fleet`."""
     summary: WorkloadSummary = DEFAULT_WORKLOAD
     """The layout is chosen for this."""
+    decode_time_percent: int = 100
+    """A running swarm's answers took this part of their predicted time per token."""
 
 
 class LossCost(NamedTuple):
@@ -266,6 +269,8 @@ def _device(machine: Machine, room_bytes: int, crowd_percent: int) -> FleetDevic
         asks=machine.asks,
         spare_bytes=available_bytes(machine) - machine.budget_bytes,
         cache_bytes=cache_bytes,
+        pace=machine.pace,
+        requests_max=machine.requests_max,
     )
 
 
@@ -337,14 +342,26 @@ def _timed(plan: Forecast, layout: Layout, model: CostModel) -> Forecast:
     long_ns = model.prompt_ns(plan.route, asker, LONG_PROMPT_TOKENS) + sum(account.cost)
     context_tokens = plan.request_tokens or plan.demand.context_max
     slowest = Pricing(model).slowest(layout.primary, layout.replicas)
+    percent, parts = plan.usage.decode_time_percent, account.parts()
+
+    def corrected_us(predicted_ns: int) -> int:
+        return max(1, predicted_ns * percent // 100_000)
+
+    token_us = corrected_us(sum(account.cost))
+    if percent != 100:
+        more_us, how = (
+            token_us - sum(account.cost) // 1000,
+            f"answers took {percent} % of the above",
+        )
+        parts += (TimeRow(CORRECTION, more_us, how, "measured by the swarm"),)
     return replace(
         plan,
-        user_tokens_per_s=1e6 / max(1, slowest.decode_ns // 1000),
+        user_tokens_per_s=1e6 / corrected_us(slowest.decode_ns),
         long_prompt_us=long_ns // 1000 if context_tokens > LONG_PROMPT_TOKENS else None,
-        token_us=sum(account.cost) // 1000,
-        best_tokens_per_s=1e6 / max(1, sum(best_cost) // 1000),
+        token_us=token_us,
+        best_tokens_per_s=1e6 / corrected_us(sum(best_cost)),
         prefill_us=model.prompt_ns(plan.route, asker, tokens) // 1000,
-        parts=account.parts(),
+        parts=parts,
         slowest=account.slowest(),
         losses=_losses(plan, model),
     )
@@ -371,7 +388,7 @@ def limit(found: Forecast) -> str:
     """Describe what the time per token depends on most."""
     if not found.runs:
         return "memory"
-    part = max(found.parts, key=lambda part: part.us)
+    part = max((each for each in found.parts if each.what != CORRECTION), key=lambda part: part.us)
     if part.what in NETWORK:
         kinds = sorted({m.link_kind for m in found.machines})
         return f"{part.what}: the network ({', '.join(kinds)}) and the work at its ends"

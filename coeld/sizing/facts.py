@@ -74,6 +74,22 @@ class GpuOffer(NamedTuple):
         return GpuOffer(self.memory_bytes, *(max(1, round(each * pace)) for each in self[1:]))
 
 
+class Pace(NamedTuple):
+    """States which part of its calibrated speed a device delivers now."""
+
+    percent: Annotated[int, Meta(ge=1, le=100)] = 100
+    busy: bool = False
+    """The cause is that other programs use its CPUs."""
+    lasting: bool = False
+    """It has been slow for long enough to count in placement."""
+
+    def of(self, speed: int) -> int:
+        return -(-speed * self.percent // 100)
+
+
+FULL_PACE: Final = Pace()
+
+
 @dataclass(frozen=True, slots=True)
 class Resources:
     """Holds one measurement of this device."""
@@ -109,6 +125,7 @@ class Resources:
     offload_bytes: int = 0
     """Its store may hold this much if experts may be offloaded to it. Otherwise this is 0."""
     disk_free_bytes: int = 0
+    pace: Pace = FULL_PACE
 
 
 class CoreShare(NamedTuple):
@@ -416,6 +433,10 @@ class NodeConfig:
 
     cores: CoreShare = UNSHARED
     """The device publishes this share of its machine's cores."""
+    cpu_mask: int = 0
+    """Has bit n % 48 set for each CPU n that the device may use."""
+    requests_max: int = 0
+    """Its engine runs at most this many requests at once; 0 means no limit."""
 
     requantize: bool = True
     """Hold layers in fewer bits than stored where the swarm lacks memory for the model, unless one

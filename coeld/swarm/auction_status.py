@@ -9,7 +9,7 @@ from typing import Final
 from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand
 from coeld.swarm.deployment.auction import Round
-from coeld.swarm.deployment.fleet import Fleet, fleet_of, participants
+from coeld.swarm.deployment.fleet import Fleet, fleet_of, lasting_offer, participants
 from coeld.swarm.slot import Placement
 from coeld.swarm.snapshot import Swarm
 from coeld.swarm.summary import Prediction, predict, why_idle
@@ -31,8 +31,15 @@ def describe_auction(state: Placement, swarm: Swarm, now: float) -> AuctionStatu
     """Offers are those at the time of the winning bid, and owners are the present ones."""
     auction, demand, in_use = state.auction, state.demand, state.switchover.layout
     last, best = auction.round, auction.best
+    current = swarm.records
     if last and not auction.missing_bytes:
-        swarm = replace(swarm, present=tuple({**swarm.records, **last.offers}.values()))
+        swarm = replace(
+            swarm, present=tuple(map(lasting_offer, {**current, **last.offers}.values()))
+        )
+    offers = _offers(swarm, None if auction.missing_bytes else best)
+    for row in offers:
+        if row.node in current:
+            row.speed_percent, row.busy, _lasting = current[row.node].device.pace
     absent = state.switchover.failover.absent
     route = stages(in_use.blocks(absent) or ()) if in_use else ()
     layouts = filter(None, (in_use, *(last.bids.values() if last else ())))
@@ -45,7 +52,7 @@ def describe_auction(state: Placement, swarm: Swarm, now: float) -> AuctionStatu
         slices=demand.slices * demand.stripes,
         names={node: swarm.name(node) for node in sorted(named)},
         missing_bytes=auction.missing_bytes,
-        offers=_offers(swarm, None if auction.missing_bytes else best),
+        offers=offers,
         round=_round(swarm, last, best is not auction.winner, now) if last else None,
         round_in_use=in_use.generation if in_use else None,
         replaced=sorted(in_use.holders & absent) if in_use else [],

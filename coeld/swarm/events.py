@@ -11,7 +11,8 @@ from coeld.sizing.facts import ModelDemand, Resources
 from coeld.sizing.lot_sets import LotForm
 from coeld.wire.demand import Install, Installed
 from coeld.wire.pruning import PruningState
-from coeld.wire.records import MeasuredLink, Message, NameClaim, RolloutProgress, TableHolding
+from coeld.wire.records import MeasuredLink, Message, NameClaim, TableHolding
+from coeld.wire.rollout import RolloutProgress
 from coeld.wire.routes import RouteTable
 
 
@@ -129,12 +130,16 @@ class Used(SlotEvent, frozen=True):
 
 
 class Answered(SlotEvent, frozen=True):
-    """This device has coordinated an answer, which has just ended."""
+    """This device has coordinated an answer, which has just ended or was abandoned."""
 
     prompt_tokens: int
     """This counts only the tokens that were not cached."""
     answer_tokens: int
     took_s: float
+    token_us: int = 0
+    """Decode took this long per token, if nothing disturbed it. Otherwise this is 0."""
+    context_tokens: int = 0
+    """That was measured with this mean context."""
 
 
 class BackendChosen(SlotEvent, frozen=True):

@@ -9,7 +9,7 @@ give the same effects.
 from random import Random
 
 from coeld.ids import NodeId
-from coeld.sizing.facts import NodeConfig
+from coeld.sizing.facts import FULL_PACE, NodeConfig
 from coeld.swarm.deployment.fleet import LAN
 from coeld.swarm.events import (
     Admission,
@@ -37,6 +37,7 @@ from coeld.swarm.events import (
 from coeld.swarm.node_status import describe
 from coeld.swarm.perception.gossip import releases
 from coeld.swarm.perception.gossiping import Perception
+from coeld.swarm.perception.pace import PaceFilter, shares_cpus
 from coeld.swarm.perception.thresholds import Squeeze, with_links, with_resources
 from coeld.swarm.perception.workload import WorkloadMeter
 from coeld.swarm.slot import Slot
@@ -62,6 +63,7 @@ class Node:
         self.health: HealthTable | None = None
         """If there is one, the node gossips its findings, and adds those of other devices."""
         self.squeeze = Squeeze()
+        self._pace = PaceFilter()
         self.residency = Residency(config.idle_s or NEVER)
         self.slots = [Slot(self.perception, 0, config)]
         self._workload_meters: dict[str, WorkloadMeter] = {}
@@ -294,7 +296,12 @@ class Node:
                 self.perception.membership.suspect(node, now)
             case ResourcesSampled(resources):
                 budget_bytes = self.squeeze.budget(resources, now)
-                self.perception.advertise(with_resources(me, resources, budget_bytes), urgent=False)
+                if shares_cpus(me, self.perception.present()[1:]):
+                    self._pace, pace = PaceFilter(), FULL_PACE
+                else:
+                    pace = self._pace.update(resources.pace, now)
+                record = updated(with_resources(me, resources, budget_bytes), pace=pace)
+                self.perception.advertise(record, urgent=pace != me.pace)
             case LinksMeasured(links):
                 swarms = filter(None, (slot.swarm for slot in self.slots))
                 nodes = {node for swarm in swarms for node in swarm.records}

@@ -13,7 +13,8 @@ from coeld.swarm.slot import Placement, Slot
 from coeld.swarm.snapshot import Offer, Swarm
 from coeld.swarm.summary import predict, route_of, summary
 from coeld.wire.layout import ranks, shares
-from coeld.wire.records import DeviceRecord, Status, Versions
+from coeld.wire.records import DeviceRecord, Status
+from coeld.wire.rollout import Versions
 from coeld.wire.status_node import (
     GpuOfferStatus,
     MemberState,
@@ -69,9 +70,11 @@ def describe(slot: Slot) -> NodeStatus:
 
 
 def token_time(slot: Slot, measured_us: int) -> TokenTimeStatus | None:
-    """Compare a lone request's measured time per token with the prediction for its route."""
+    """Compare the swarm's latest time per token, or else this engine's, with the prediction."""
     if (predicted_us := predicted_token_us(slot)) is None:
         return None
+    if (swarm := slot.swarm) and swarm.decode:
+        measured_us = swarm.decode.token_us
     off = predicted_us / measured_us - 1 if measured_us else None
     error_percent = None if off is None else round(100 * off, 1)
     return TokenTimeStatus(predicted_us, measured_us or None, error_percent)
@@ -133,8 +136,11 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
         cache_bytes=device.cache_bytes,
         cpu_load_percent=device.cpu_load_percent,
         celsius=device.celsius,
-        kernel_mb_per_s=device.kernel_mb_per_s,
-        row_mb_per_s=device.row_mb_per_s,
+        kernel_mb_per_s=device.pace.of(device.kernel_mb_per_s),
+        row_mb_per_s=device.pace.of(device.row_mb_per_s),
+        speed_percent=device.pace.percent,
+        busy=here and device.pace.busy,
+        requests_max=device.requests_max,
         cut_us=device.cut_us,
         sparing=device.sparing,
         requantize_off=device.requantize_off,
@@ -229,6 +235,8 @@ def _placed(state: Placement, swarm: Swarm) -> RoutesStatus:
         epoch=layout.generation,
         fingerprint=hashlib.sha256(content.encode()).hexdigest()[:16],
         miss_exponent=miss_exponent(swarm.records.values()),
+        decode_time_percent=swarm.decode.time_percent if swarm.decode else None,
+        left_out=sorted(switchover.failover.slow),
         covered=switchover.served.bit_count(),
         requantized=layout.requantized_lots.bit_count(),
         group=sorted(own, key=lambda node: node != me),

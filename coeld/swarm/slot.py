@@ -10,6 +10,7 @@ from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand, NodeConfig
 from coeld.sizing.lot_sets import from_bytes, to_bytes
 from coeld.swarm.deployment.auction import Auction, Round
+from coeld.swarm.deployment.slow_holders import changed_works
 from coeld.swarm.events import (
     Answered,
     Drained,
@@ -32,19 +33,21 @@ from coeld.swarm.events import (
     VersionReplaced,
     WeightsChecked,
 )
+from coeld.swarm.perception.decode_speed import DecodeMeter
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.problems import lost_table, lost_weights, problems
 from coeld.swarm.perception.thresholds import RateMeter, moved
 from coeld.swarm.perception.workload import WorkloadMeter
 from coeld.swarm.snapshot import Offer, Swarm, offer_for
-from coeld.swarm.summary import round_summary, summary
+from coeld.swarm.summary import predict, round_summary, route_of, summary
 from coeld.swarm.update.disk import Wanted, wanted
 from coeld.swarm.update.grace import grace_periods_s, graces
 from coeld.swarm.update.holdings import Holdings
 from coeld.swarm.update.release import Rollout
 from coeld.swarm.update.switchover import Switchover
 from coeld.wire.copying import updated
-from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord, Versions
+from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord
+from coeld.wire.rollout import Versions
 from coeld.wire.routes import RouteTable
 
 NEVER: Final = float("inf")
@@ -71,6 +74,7 @@ class Placement:
         self.switchover, self.holdings = Switchover(), Holdings(demand)
         self.table = RouteTable(demand.model, None)
         self.table_at = -NEVER
+        self.decode_meter = DecodeMeter()
         self.logged: LoggedLayout | None = None
         self.logged_winner: object = None
         self.round: Round | None = None
@@ -357,6 +361,7 @@ class Slot:
                 self._advertise_rates(now)
             case Answered():
                 self.workload_meter.count(event, now)
+                self._advertise_decode(event)
 
     def close(self) -> None:
         """Note that nothing of the model is in memory any more, and withdraw its lots and bids."""
@@ -399,6 +404,15 @@ class Slot:
         rates = self.rate_meter.rates(self.record.request_rates, now)
         self.advertise(updated(self.record, request_rates=rates), urgent=False)
 
+    def _advertise_decode(self, answer: Answered) -> None:
+        state, swarm = self.placement, self.swarm
+        if not (answer.token_us and state and swarm and (layout := state.switchover.layout)):
+            return
+        route = route_of(swarm, layout, state.switchover.failover.absent)
+        found = predict(swarm, layout, route, answer.context_tokens)
+        if found and (new := state.decode_meter.add(answer.token_us, found.token_us, swarm.decode)):
+            self.advertise(updated(self.record, decode=new), urgent=False)
+
     def _end_period(self, swarm: Swarm, now: float) -> None:
         meter = self.workload_meter
         meter.end_period(swarm, now)
@@ -426,6 +440,8 @@ def _route_table(state: Placement, swarm: Swarm) -> RouteTable:
         upcoming=state.switchover.next.primary if state.switchover.next else (),
         grace_s=grace_periods_s(swarm),
         late=swarm.late - state.switchover.failover.absent,
+        slow=state.switchover.failover.slow,
+        works=changed_works(swarm, layout) if (layout := state.switchover.layout) else {},
     )
 
 

@@ -12,8 +12,9 @@ from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotSet, from_bytes
 from coeld.wire.layout import Layout, shares
 from coeld.wire.pruning import Schedules, preferred
-from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord, Release, RolloutProgress
-from coeld.wire.workload import DEFAULT_WORKLOAD, WorkloadSummary
+from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord, Release
+from coeld.wire.rollout import RolloutProgress
+from coeld.wire.workload import DEFAULT_WORKLOAD, MeasuredDecode, WorkloadSummary
 
 
 class Offer(Struct, frozen=True):
@@ -79,6 +80,11 @@ class Swarm:
             return DEFAULT_WORKLOAD
         return WorkloadSummary(*map(median_low, zip(*known, strict=True)))
 
+    @property
+    def decode(self) -> MeasuredDecode | None:
+        """Return the latest speed that any device has measured."""
+        return max(filter(None, (r.model.decode for r in self.records.values())), default=None)
+
     @cached_property
     def late(self) -> frozenset[NodeId]:
         """Return the devices that another is waiting for in vain."""
@@ -133,6 +139,13 @@ class Swarm:
             for node in there
             if size(owned[node], layout.requantized_lots) > self.room_bytes(node, offloading)
         ]
+
+    def is_replaced(self, layout: Layout, node: NodeId, absent: Collection[NodeId]) -> bool:
+        """Return whether a device's standby blocks are served, beside those of the `absent`."""
+        without = {node, *absent}
+        taken = ((n, layout.standby_lots(n, [node])) for n in self.shares(layout, without))
+        lacks = any(lots & ~self.serving(other, layout) for other, lots in taken)
+        return not lacks and self.can_run(layout, without)
 
     def can_run(
         self, layout: Layout, without: Iterable[NodeId] = (), offloading: bool = True

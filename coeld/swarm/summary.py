@@ -32,13 +32,16 @@ def route_of(swarm: Swarm, layout: Layout, absent: Collection[NodeId]) -> tuple[
     return route if all(n in swarm.records for stage in route for n in ranks(stage)) else ()
 
 
-def predict(swarm: Swarm, layout: Layout, route: Sequence[StageBlocks]) -> Prediction | None:
+def predict(
+    swarm: Swarm, layout: Layout, route: Sequence[StageBlocks], context_tokens: int = 0
+) -> Prediction | None:
     me = swarm.me.origin
     if not route or me not in swarm.records:
         return None
     nodes = {me, *(node for stage in route for node in ranks(stage))}
     offloading = layout.offloading or (bool(swarm.gone(layout)) and not layout.requantized)
-    model = CostModel(fleet_of(swarm.demand, [swarm.records[n] for n in nodes]), offloading)
+    fleet = fleet_of(swarm.demand, [swarm.records[n] for n in nodes])
+    model = CostModel(fleet, offloading, context_tokens)
     prompt_ns = model.prompt_ns(route, me, PROMPT_TOKENS)
     return Prediction(sum(model.token(route, me)) // 1000, PROMPT_TOKENS * 1e9 / max(1, prompt_ns))
 
@@ -52,6 +55,8 @@ def summary(
     event = ", ".join(f"{name(node)} is back" for node in sorted(back)) or layout.event
     why = f"without {', '.join(map(name, replaced))}" if replaced else f"({event})"
     parts = [", then ".join(_stages(stages(blocks or ()), name)) or "no standby is left"]
+    if busy := [n for n in replaced if n in swarm.records and swarm.records[n].device.pace.busy]:
+        parts.append(f"busy with other programs: {', '.join(map(name, busy))}")
     if layout.requantized:
         parts.append(f"{len(layout.requantized)} layers requantized to 4 bits")
     if layout.offloading:
@@ -104,6 +109,8 @@ def why_idle(swarm: Swarm, layout: Layout, node: NodeId) -> str:
         return "too little memory"
     if all(each.device != node for each in layout.participants):
         return "not among the fastest devices, or new"
+    if offer.device.pace.busy:
+        return f"busy with other programs{standby}"
     holders = [swarm.records[other] for other in layout.holders if other in swarm.records]
     fleet = fleet_of(swarm.demand, [offer, *holders])
     if all(fleet.devices[node].work < fleet.devices[other.origin].work for other in holders):

@@ -32,7 +32,6 @@ class Condition(StrEnum):
     SILENT = "silent"
     FAILED = "failed"
     UNREACHABLE = "unreachable"
-    SLOW = "slow"
     WRONG = "wrong"
     HUNG = "hung"
 
@@ -49,7 +48,6 @@ EXCLUSIONS: Final = {
     Condition.SILENT: Exclusion(5, 30),  # by then gossip has declared it dead, or a relay works
     Condition.FAILED: Exclusion(5, 5),
     Condition.UNREACHABLE: Exclusion(0, 30),
-    Condition.SLOW: Exclusion(60, 0),
     Condition.WRONG: Exclusion(60, 60),
     Condition.HUNG: Exclusion(math.inf, math.inf),
 }

@@ -78,6 +78,8 @@ class Participant(NamedTuple):
     work: Annotated[int, Meta(ge=1, le=WORK_MAX)]
     """Ranks divide the head and replicated experts by this relative speed."""
     standing: Standing = Standing.READY
+    pace_percent: Annotated[int, Meta(ge=1, le=100)] = 100
+    """It offered this part of its calibrated speed."""
 
 
 class Layout(Struct, frozen=True, array_like=True, dict=True):

@@ -29,7 +29,7 @@ from msgspec import Meta, Raw, Struct
 
 from coeld.errors import FrameError
 from coeld.ids import NodeId
-from coeld.sizing.facts import UNSHARED, CoreShare, GpuOffer
+from coeld.sizing.facts import FULL_PACE, UNSHARED, CoreShare, GpuOffer, Pace
 from coeld.sizing.lot_sets import MODEL_LOTS_MAX
 from coeld.wire.demand import COUNTER_MAX as COUNTER_MAX
 from coeld.wire.demand import (
@@ -39,7 +39,6 @@ from coeld.wire.demand import (
     Installed,
     Installs,
     Model,
-    ModelName,
     ModelNames,
     Unloads,
     Want,
@@ -47,9 +46,10 @@ from coeld.wire.demand import (
 from coeld.wire.demand import VERSION_MAX as VERSION_MAX
 from coeld.wire.demand import Release as Release
 from coeld.wire.pruning import NOT_MEASURED, PruningState
-from coeld.wire.workload import NO_REQUESTS, PeriodTotals, Rates, WorkloadSummary
+from coeld.wire.rollout import NO_VERSIONS, Versions
+from coeld.wire.workload import NO_REQUESTS, MeasuredDecode, PeriodTotals, Rates, WorkloadSummary
 
-VERSION: Final = 13
+VERSION: Final = 14
 """It also rises with the engines' protocol: a device that cannot compute must not win experts."""
 
 MESSAGE_BYTES_MAX: Final = 256 * 1024
@@ -101,43 +101,6 @@ class Status(IntEnum):
 
 ALIVE, SUSPECT, DEAD, LEFT = Status
 """Every message reads these, and an attribute of the class takes five times as long."""
-
-
-class RolloutProgress(IntEnum):
-    """States how far a device is on its way to the next version of a model."""
-
-    FETCHING = 0
-    READY = 1
-    """Its disk has all that it needs to open that version and to hold its present share."""
-    FAILED = 2
-    """It cannot get that version, for example for lack of disk space, and keeps trying."""
-
-
-class RolloutPhase(IntEnum):
-    """States what happens to requests for the version that is open."""
-
-    SERVING = 0
-    DRAINING = 1
-    """No more are admitted; some are running."""
-    DRAINED = 2
-    """None of this device's requests is running."""
-
-
-class Versions(NamedTuple):
-    """Names the version of a model that a slot has open, and the one that it will switch to."""
-
-    name: ModelName = ""
-    """It is empty until the slot has opened a model."""
-    version: Annotated[int, Meta(ge=0, le=VERSION_MAX)] = 0
-    """This version is open, or was until the switch began."""
-    phase: RolloutPhase = RolloutPhase.SERVING
-    next: Release | None = None
-    """This is the newest known version, if it is newer than the open one."""
-    progress: RolloutProgress = RolloutProgress.FETCHING
-    """It refers to `next`."""
-
-
-NO_VERSIONS: Final = Versions()
 
 
 class MeasuredLink(NamedTuple):
@@ -211,6 +174,7 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     """It coordinated these answers in its last period, if any."""
     workload: WorkloadSummary | None = None
     """This is its summary of the whole swarm's periods; it is None until there was one."""
+    decode: MeasuredDecode | None = None
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""
@@ -336,6 +300,11 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     """Less than its `device.disk_free_mb` is free."""
     findings: Annotated[tuple[tuple[Node, Name], ...], Meta(max_length=LINKS_MAX)] = ()
     """It has found these devices hung or wrong; see coeld.wire.health."""
+    pace: Pace = FULL_PACE
+    """Its offer is this part of the speeds above."""
+    cpu_mask: Counter = 0
+    requests_max: Counter = 0
+    """`NodeConfig` explains these two."""
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""
@@ -343,7 +312,7 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
         room = self.memory_budget_bytes, self.offload_bytes, self.offload_mb_per_s
         limits = self.sparing, self.requantize_off, self.spans_off
         models = [model.market() for model in self.models]
-        return self.incarnation, speeds, room, limits, self.links, self.probed, models
+        return self.incarnation, speeds, self.pace, room, limits, self.links, self.probed, models
 
     def supply(self) -> tuple[object, ...]:
         """Return the values that routes, broker links and version switches depend on."""

@@ -29,7 +29,7 @@ class RouteTable(Struct, frozen=True):
     addresses: Mapping[NodeId, tuple[str, int]] = {}
     """This has the host and port of every engine that has the model open."""
     absent: frozenset[NodeId] = frozenset()
-    """The standby blocks of these holders are in use: they are gone, paused, or still loading."""
+    """The standby blocks of these holders are in use: they are gone, paused, slow or loading."""
     missing_bytes: int = 0
     """The swarm lacks this much memory for any layout."""
     budget_bytes: int = 0
@@ -46,6 +46,10 @@ class RouteTable(Struct, frozen=True):
     """These holders may be silent for so long beyond the call deadline."""
     late: frozenset[NodeId] = frozenset()
     """Some device gets no answer from these holders, so their standbys read ahead."""
+    slow: frozenset[NodeId] = frozenset()
+    """These absent holders could compute, but requests end sooner without them."""
+    works: Mapping[NodeId, int] = {}
+    """These speeds replace the layout's `Participant.work`."""
 
     @property
     def requantized(self) -> tuple[int, ...]:

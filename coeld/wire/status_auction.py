@@ -25,6 +25,9 @@ class OfferStatus(Struct, kw_only=True):
     """It has no share, but holds the whole model and answers requests alone."""
     reason: str = ""
     """This says what set its share, or why it got nothing."""
+    speed_percent: int = 100
+    busy: bool = False
+    """These two are its `Pace` now, which may differ from that in the round."""
 
 
 class BidStatus(Struct, kw_only=True):

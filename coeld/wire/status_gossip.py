@@ -40,6 +40,9 @@ class GossipedRecord(Struct, kw_only=True):
     seq: int
     kernel_mb_per_s: int
     row_mb_per_s: int
+    speed_percent: int = 100
+    busy: bool = False
+    """These two are its `Pace`, which the speeds include."""
     cpu_load_percent: int
     celsius: int
     sparing: bool

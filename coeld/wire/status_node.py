@@ -49,6 +49,10 @@ class MemberStatus(Struct, kw_only=True):
     spare_bytes: int = 0
     cache_bytes: int = 0
     cpu_load_percent: int
+    speed_percent: int = 100
+    busy: bool = False
+    """These two are its `Pace`, which the speeds include."""
+    requests_max: int = 0
     celsius: int = 0
     kernel_mb_per_s: int
     row_mb_per_s: int
@@ -133,6 +137,8 @@ class RoutesStatus(Struct, kw_only=True):
     """Of the model's `total` lots, `covered` are served and this many are requantized."""
     missing_bytes: int = 0
     miss_exponent: int | float = 0
+    decode_time_percent: int | None = None
+    """The latest answers took this part of their predicted time per token."""
     fingerprint: str = ""
     summary: str = ""
     next: str = ""
@@ -143,6 +149,8 @@ class RoutesStatus(Struct, kw_only=True):
     """This device's requests use these lots. The rest of `owners` are standby copies."""
     answering_alone: list[NodeId] = []
     """If the layout has replicas, each of these devices answers with the whole model."""
+    left_out: list[NodeId] = []
+    """These holders do not compute, because they would only slow the others down."""
     tuned_for: WorkloadStatus | None = None
     """The layout was chosen for this workload."""
     workload: WorkloadStatus | None = None

@@ -37,6 +37,16 @@ class PeriodTotals(NamedTuple):
     """At least one of them was running for so long."""
 
 
+class MeasuredDecode(NamedTuple):
+    """Holds the speed of an answer beside which its coordinator had no other."""
+
+    serial: Counter
+    """The highest in the swarm is the latest."""
+    token_us: Counter
+    time_percent: Counter
+    """The last few such answers took this part of their predicted time."""
+
+
 RATE_MAX: Final = 2**40
 """No device reaches this rate per hour."""
 Rate = Annotated[int, Meta(ge=0, le=RATE_MAX)]

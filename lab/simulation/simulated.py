@@ -30,7 +30,8 @@ from coeld.swarm.sim.device import Spec
 from coeld.swarm.sim.world import MODEL
 from coeld.swarm.sim.world import World as PlainWorld
 from coeld.wire.layout import Layout, shares
-from coeld.wire.records import Message, RolloutProgress, decode, encode, read_record
+from coeld.wire.records import Message, decode, encode, read_record
+from coeld.wire.rollout import RolloutProgress
 
 OPEN_S = 0.3
 """From letting one version go until the next is open."""

@@ -7,7 +7,6 @@ import pytest
 
 from coeld.engine.batch import Pruning, RowCount
 from coeld.engine.bench.measure import TokenCollector, finish
-from coeld.engine.distributed import group
 from coeld.engine.request import Scoring
 from coeld.store.store import Store
 from lab.engines.span_devices import CHAIN, A, B, C, D, Device, copied, gathered, routed
@@ -30,8 +29,7 @@ def store(tmp_path_factory) -> Store:
 
 
 @pytest.fixture(params=["llama", "qwen3_moe"])
-def devices(store, request, monkeypatch):
-    monkeypatch.setattr(group, "JUDGED_US", 1 << 60)
+def devices(store, request):
     manifest = store.manifest(request.param)
     with ExitStack() as stack:
         made = (Device(manifest, store, node, manifest.demand().lots()) for node in (D, A, B, C))

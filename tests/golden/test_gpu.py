@@ -101,10 +101,8 @@ def test_a_moe_answers_with_all_large_matrices_on_the_gpu(moe, gpu, cpu) -> None
 
 
 @pytest.mark.parametrize("leader", ["gpu", "cpu"])
-def test_ranks_agree_in_a_group_with_a_cpu_device(gpu, cpu, leader, monkeypatch) -> None:
-    """A group whose checksums differ fails the pass, and leaves a rank out. So would one
-    with a rank as slow as an emulated GPU."""
-    monkeypatch.setattr("coeld.engine.distributed.group.STRAGGLER_FACTOR", float("inf"))
+def test_ranks_agree_in_a_group_with_a_cpu_device(gpu, cpu, leader) -> None:
+    """A group whose checksums differ fails the pass, and leaves a rank out."""
     expected, asked = cpu.answer(3), {"gpu": gpu, "cpu": cpu}[leader]
     try:
         gathered([gpu, cpu])

@@ -9,7 +9,6 @@ import pytest
 from coeld.engine import native
 from coeld.engine.batch import FUSION_TOKENS, UNPRUNED, Pruning, RowCount
 from coeld.engine.bench.measure import TokenCollector, finish
-from coeld.engine.distributed import group
 from coeld.engine.model.graphs import some_experts
 from coeld.engine.native import structs
 from coeld.engine.request import Scoring
@@ -43,9 +42,8 @@ def stores(tmp_path_factory):
 
 
 @pytest.fixture
-def layout(monkeypatch):
+def layout():
     """Returns a function that makes the device that is asked."""
-    monkeypatch.setattr(group, "JUDGED_US", 1 << 60)
 
     def asked(store: Store, way: str) -> Device:
         manifest = manifest_of(store)

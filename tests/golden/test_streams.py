@@ -7,7 +7,7 @@ import pytest
 
 from coeld.engine.batch import Pruning
 from coeld.engine.bench.measure import TokenCollector, finish, logits_of
-from coeld.engine.distributed import group, rank
+from coeld.engine.distributed import rank
 from coeld.engine.distributed.micro_batches import halves
 from coeld.engine.request import Scoring
 from coeld.store.store import Store
@@ -29,8 +29,7 @@ def store(tmp_path_factory) -> Store:
 
 
 @pytest.fixture
-def device(store, monkeypatch):
-    monkeypatch.setattr(group, "JUDGED_US", 1 << 60)
+def device(store):
     with ExitStack() as stack:
         manifest = store.manifest("tiny")
         yield lambda node, lots=LOTS: stack.enter_context(

@@ -4,12 +4,10 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from random import Random
-from unittest.mock import patch
 
 from msgspec import structs
 
 from coeld.engine import native
-from coeld.engine.distributed import group
 from coeld.engine.sampler import Sampler
 from coeld.store.store import Store
 from lab.engines import trusted
@@ -46,7 +44,7 @@ def encrypted_group(folder: Path, ranks: int, stack: ExitStack) -> Device:
 
 def logits(folder: Path, threads: int, ranks: int) -> list[list[bytes]]:
     recorders = [Recorder() for _ in PROMPT_TOKENS]
-    with ExitStack() as stack, patch.object(group, "JUDGED_US", 1 << 60):  # ranks share a pool
+    with ExitStack() as stack:
         native.set_threads(threads)
         stack.callback(native.set_threads, 1)
         leader = encrypted_group(folder, ranks, stack)

@@ -15,7 +15,7 @@ from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim import checkers
 from coeld.swarm.sim.device import Spec
 from coeld.swarm.sim.world import MODEL
-from coeld.wire.records import RolloutProgress
+from coeld.wire.rollout import RolloutProgress
 from lab.simulation.simulated import Device, Request, World
 from tests.harness.seeds import seeds
 

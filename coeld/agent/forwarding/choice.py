@@ -20,8 +20,9 @@ from coeld.swarm.summary import Prediction, predict, route_of
 from coeld.wire.conversations import digests
 from coeld.wire.demand import Installed
 from coeld.wire.layout import Layout, StageBlocks, ranks
-from coeld.wire.records import DeviceRecord, RolloutPhase
+from coeld.wire.records import DeviceRecord
 from coeld.wire.requests import GenerationRequest
+from coeld.wire.rollout import RolloutPhase
 
 CHARS_PER_TOKEN: Final = 4
 """The entry does not tokenize, because it may be slow or lack the memory."""
@@ -121,7 +122,10 @@ def encoder_candidates(
     able = [each for each in holders if not each.sparing and each.origin not in left_out]
     size_mb = max(1, encoder.disk_bytes) / 1e6
     return _leveled(
-        {r.origin: Prediction(0, max(1, r.row_mb_per_s) / size_mb) for r in able or holders}
+        {
+            r.origin: Prediction(0, max(1, r.pace.of(r.row_mb_per_s)) / size_mb)
+            for r in able or holders
+        }
     )
 
 

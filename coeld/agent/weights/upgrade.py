@@ -21,7 +21,8 @@ from coeld.store.store import Store
 from coeld.swarm.events import ReleaseFound, SlotEvent
 from coeld.swarm.update.disk import Wanted
 from coeld.swarm.update.release import release_of
-from coeld.wire.records import Release, RolloutProgress
+from coeld.wire.records import Release
+from coeld.wire.rollout import RolloutProgress
 
 log = logging.getLogger(__name__)
 

@@ -39,7 +39,6 @@ from coeld.errors import (
     PeerBusy,
     PeerError,
     PeerRefused,
-    Regroup,
 )
 from coeld.ids import NodeId
 from coeld.sizing.context import PAGE_TOKENS
@@ -50,7 +49,7 @@ from coeld.wire.layout import Blocks, Layer
 from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 30
+VERSION: Final = 31
 """Raise this whenever a message changes."""
 NUMERICS: Final = 6
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""
@@ -64,9 +63,7 @@ CONTROL_BYTES_MAX: Final = 16 << 20
 context."""
 SECRET_BYTES: Final = 32
 """This equals SEAL_KEY_BYTES of seal.h."""
-REFUSALS: Final = {
-    kind.__name__: kind for kind in (CacheFull, Diverged, Interrupted, PeerBusy, Regroup)
-}
+REFUSALS: Final = {kind.__name__: kind for kind in (CacheFull, Diverged, Interrupted, PeerBusy)}
 Layers = Annotated[tuple[Layer, ...], Meta(max_length=LAYERS_MAX)]
 Secret = Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -100,9 +97,12 @@ class Activations(NamedTuple):
     error: Annotated[float, Meta(ge=0, le=1)]
 
 
+RankWork = Annotated[int, Meta(ge=1, le=WORK_MAX)]
+
+
 class RankInfo(NamedTuple):
     node: Node
-    work: Annotated[int, Meta(ge=1, le=WORK_MAX)]
+    work: RankWork
     address: tuple[Host, Port]
     held: bytes
     """It has these lots of the stage in memory, encoded as in coeld.sizing.lot_sets."""
@@ -181,6 +181,8 @@ class Forward(PeerMessage):
     hidden: Activations | None
     split: bool = False
     """The ranks run it as two micro-batches. All must have answered `AddChannel`."""
+    works: Annotated[tuple[RankWork, ...], Meta(max_length=GROUP_MAX)] = ()
+    """From this pass on, these replace each `RankInfo.work`."""
 
 
 class Free(PeerMessage):

@@ -5,9 +5,7 @@ each returns its part of the logits with a checksum of its hidden states. When a
 leader raises Interrupted with its name, and the coordinator replaces it by its standby.
 
 A rank returns only its top-k logits, unless the sampler needs all. If the checksums differ, all
-ranks drop their prefix caches, and one that the majority contradicts is replaced for a minute. So
-is a straggler: a rank that decodes STRAGGLER_FACTOR times slower than planned beside the others, if
-its standby is in memory.
+ranks drop their prefix caches, and one that the majority contradicts is replaced for a minute.
 """
 
 import contextlib
@@ -15,10 +13,7 @@ import random
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from functools import reduce
-from operator import or_
 from secrets import token_bytes
-from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -39,24 +34,11 @@ from coeld.errors import (
     PeerBusy,
     PeerError,
     PeerRefused,
-    Regroup,
 )
+from coeld.ids import NodeId
 from coeld.sizing.lot_sets import to_bytes
 from coeld.trust.ciphers import has_aes
 from coeld.wire.layout import StageBlocks, ranks, shares
-
-JUDGED_US: Final = 2_000_000
-"""The ranks' speeds are compared over this much decoding."""
-STRAGGLER_FACTOR: Final = 4
-"""Ranks count only the time in which they compute, so one that has a tenth of its processor can
-look as little as five times slower."""
-
-
-class Work(NamedTuple):
-    """Counts the weights that a rank has been dealt so far, and how long it has computed."""
-
-    weights: int
-    busy_us: int
 
 
 def offer(local: Local, stage: StageBlocks, requantized: tuple[int, ...]) -> PeerReply:
@@ -77,9 +59,8 @@ class GroupStage:
         self._local, self._layers = local, stage[0].layers
         self._nodes = sorted(ranks(stage), key=lambda node: node != local.me)
         self._others: list[Peer] = []
-        self._worked = self._judged = [Work(0, 0)] * len(self._nodes)
-        """These hold each rank's work after the last pass, and before the tokens to be judged."""
-        self._decoded_us = 0
+        self._busy_us = [0] * len(self._nodes)
+        """Each rank had computed for this long after the last pass."""
         own = offer(local, stage, requantized)
         with self._blaming(), contextlib.ExitStack() as opened:
             self._others = [*map(opened.enter_context, local.peers.connect(self._nodes[1:]))]
@@ -113,8 +94,6 @@ class GroupStage:
             return pending.union(*(reply.fetching for reply in self._replies()))
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
-        if self._decoded_us >= JUDGED_US:
-            self._exclude_straggler()
         if batch.error:
             mb_per_s = self._local.peers.paths.mb_per_s
             slowest = min(mb_per_s.get(peer.node, 0) for peer in self._others)
@@ -126,7 +105,10 @@ class GroupStage:
         if decodes and (trial := self._local.waits.schedule.next_trial(rows)) is not None:
             batch = batch._replace(trial=trial)
         split = self._splits and can_split(batch)
-        request = frames.Forward(batch, None if hidden is None else frames.pack_rows(hidden), split)
+        packed, works = None if hidden is None else frames.pack_rows(hidden), self._works()
+        request = frames.Forward(batch, packed, split, () if works == self._mesh.works else works)
+        if request.works:
+            self._mesh.divide(works)
         started_s = time.monotonic()
         with self._blaming():
             if split and not self._mesh.has_second_channel:
@@ -168,10 +150,7 @@ class GroupStage:
     def _form(
         self, stage: StageBlocks, offers: Sequence[PeerReply], opened: contextlib.ExitStack
     ) -> Mesh:
-        peers, table = self._local.peers, self._local.peers.board.table
-        participants = table.layout.participants if table and table.layout else ()
-        known = {each.device: each.work for each in participants}
-        works = [known.get(node, min(known.values(), default=1)) for node in self._nodes]
+        peers, works = self._local.peers, self._works()
         addresses = ("", 0), *(peers.announced(peer.node) for peer in self._others)
         infos = tuple(map(RankInfo, self._nodes, works, addresses, (o.held for o in offers)))
         number, key = random.getrandbits(62), None
@@ -186,19 +165,12 @@ class GroupStage:
         self._replies()
         return mesh
 
-    def _exclude_straggler(self) -> None:
-        """Raises Regroup."""
-        held, planned = self._mesh.held, [each.work for each in self._mesh.channels[0].members]
-        speeds = {
-            rank: (now.weights - then.weights) / max(1, now.busy_us - then.busy_us) / planned[rank]
-            for rank, (now, then) in enumerate(zip(self._worked, self._judged, strict=True))
-            if now.weights > then.weights
-        }
-        self._decoded_us, self._judged = 0, self._worked
-        slowest = min(speeds, key=speeds.__getitem__)
-        replaceable = not held[slowest] & ~reduce(or_, held[:slowest] + held[slowest + 1 :])
-        if replaceable and STRAGGLER_FACTOR * speeds[slowest] < max(speeds.values()):
-            raise Regroup("it is far slower than the other ranks", self._nodes[slowest])
+    def _works(self) -> tuple[int, ...]:
+        """Return the ranks' present speeds."""
+        known: dict[NodeId, int] = {}
+        if (table := self._local.peers.board.table) and table.layout:
+            known = {each.device: each.work for each in table.layout.participants} | {**table.works}
+        return tuple(known.get(node) or min(known.values(), default=1) for node in self._nodes)
 
     def _compare_checksums(self) -> None:
         """Raises Diverged, after all ranks have dropped the keys and values that may be wrong."""
@@ -216,10 +188,10 @@ class GroupStage:
 
     def _account(self, batch: Batch, usage: Usage, took_s: float) -> None:
         """Add the last pass to `usage`."""
-        before, self._worked = self._worked, self._work()
+        before, self._busy_us = self._busy_us, [*map(self._mesh.busy_us, range(len(self._nodes)))]
         busy_s = [
-            min(max(now.busy_us - then.busy_us, 0) / 1e6, took_s)
-            for now, then in zip(self._worked, before, strict=True)
+            min(max(now - then, 0) / 1e6, took_s)
+            for now, then in zip(self._busy_us, before, strict=True)
         ]
         usage.trunk_s += busy_s[0]
         usage.wait_s += max(busy_s) - busy_s[0]
@@ -237,17 +209,6 @@ class GroupStage:
             usage.kl_sum += kl_of_all_reduces(batch.error, 2 * len(self._layers) * tokens)
         for peer in self._others:
             self._local.peers.count_pass(peer, took_s, large=tokens > 2 * len(batch.segments))
-        if tokens == sum(segment.outputs for segment in batch.segments):
-            self._decoded_us += int(took_s * 1e6)
-        else:  # ranks are judged by decoding, with or without drafts, that no prompt interrupts
-            self._decoded_us, self._judged = 0, self._worked
-
-    def _work(self) -> list[Work]:
-        work = [Work(each.weights, each.busy_us) for each in self._mesh.channels[0].members]
-        for channel in self._mesh.channels[1:]:
-            both = zip(work, channel.members, strict=True)
-            work = [Work(a.weights + b.weights, a.busy_us + b.busy_us) for a, b in both]
-        return work
 
     def _ask(self, request: frames.Request) -> None:
         for peer in self._others:
@@ -273,7 +234,7 @@ class GroupStage:
         """Only a rank that has failed is named in the error."""
         try:
             yield
-        except (CacheFull, Diverged, PeerBusy, Regroup):
+        except (CacheFull, Diverged, PeerBusy):
             raise
         except Interrupted as exc:  # a rank that left may only have noticed another's failure
             raise Interrupted(str(exc)) from exc

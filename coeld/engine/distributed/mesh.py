@@ -64,9 +64,7 @@ class Mesh:
         dealt = [own & only_on_disk | lots for own, lots in zip(owned, resident, strict=True)]
         self._holders = self._tables = _holders(owned, dealt, runner.manifest)
         self.shards = self._holders[1] & 1 << plan.rank != 0
-        works = [each.work for each in plan.ranks]
-        self._borders = (ctypes.c_int64 * (count + 1))(*borders(shape.vocab, works))
-        self.vocabulary = [range(*ends) for ends in pairwise(self._borders)]
+        self._borders = (ctypes.c_int64 * (count + 1))()
         self.reports = (structs.RankReport * count)()
         """On the leader, this holds what each rank has said of the last pass."""
         self._results = structs.PassResults(
@@ -76,6 +74,17 @@ class Mesh:
         """A second one is added for the first pass with two micro-batches."""
         self._tabled: weakref.ref[Held] | None = None
         self._quota = cpu_cores()
+        self.divide(tuple(each.work for each in plan.ranks))
+
+    def divide(self, works: tuple[int, ...]) -> None:
+        """Share the head and the replicated experts by these speeds. All ranks call this before
+        the same pass."""
+        self.works = works
+        self._borders[:] = [*borders(self._runner.shape.vocab, works)]
+        self.vocabulary = [range(*ends) for ends in pairwise(self._borders)]
+        for channel in self.channels:
+            for member, work in zip(channel.members, works, strict=True):
+                member.work = work
 
     def connect(self, peers: Peers, meetings: Meetings) -> None:
         """Raises PeerError."""
@@ -89,6 +98,7 @@ class Mesh:
     def connect_second_channel(self) -> None:
         """All ranks call this at the same time. Raises PeerError."""
         self.channels.append(GroupChannel(self._runner.shape, self._plan, 1))
+        self.divide(self.works)
         self.channels[1].connect(self._peers, self._meetings)
 
     def begin(self, held: Held, error: float, wait: Wait) -> structs.Pass:
@@ -106,7 +116,7 @@ class Mesh:
         group.spin_us, group.preload_bytes, group.spin_misses = *wait, 0
         group.has_cpu_quota = self._quota > 0
         group.since_us = now_us = time.monotonic_ns() // 1000
-        self._began = now_us, self._busy_us(), time.process_time() if self._quota else 0.0
+        self._began = now_us, self.busy_us(self.rank), time.process_time() if self._quota else 0.0
         return args
 
     def end(self) -> PassTime:
@@ -114,14 +124,14 @@ class Mesh:
         began_us, busy_us, cpu_s = self._began
         if self._quota:  # its pauses fall between all-reduces, and look like waiting for others
             granted_us = int((time.process_time() - cpu_s) * 1e6 / self._quota)
-            missing_us = busy_us + granted_us - self._busy_us()
+            missing_us = busy_us + granted_us - self.busy_us(self.rank)
             self.channels[0].members[self.rank].busy_us += max(0, missing_us)
         for channel in self.channels:
             channel.raise_fault()
-        return PassTime(time.monotonic_ns() // 1000 - began_us, self._busy_us() - busy_us)
+        return PassTime(time.monotonic_ns() // 1000 - began_us, self.busy_us(self.rank) - busy_us)
 
-    def _busy_us(self) -> int:
-        return sum(channel.members[self.rank].busy_us for channel in self.channels)
+    def busy_us(self, rank: int) -> int:
+        return sum(channel.members[rank].busy_us for channel in self.channels)
 
     def gather_results(
         self, checksum: int, used_gpu: bool, own: Rows | None, top: int, counts: RowCounts

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from coeld.engine.batch import SOURCES_MAX
 from coeld.engine.distributed.board import RouteBoard
 from coeld.engine.model.experts import ExpertSet
-from coeld.errors import Diverged, PeerError, Regroup
+from coeld.errors import CacheFull, Diverged, PeerError
 from coeld.ids import NodeId
 from coeld.wire.health import Condition, HealthTable
 from coeld.wire.layout import Layout, StageBlocks, alone, ranks, stages
@@ -37,6 +37,8 @@ class Router:
         self._me, self._health, self._board, self._experts = health.me, health, board, experts
         self._previous: set[NodeId] = set()
         self._handover_until_s = 0.0
+        self.needed: frozenset[NodeId] = frozenset()
+        """These slow holders are used all the same, because the KV cache was full without them."""
 
     @property
     def avoided(self) -> dict[NodeId, str]:
@@ -54,7 +56,8 @@ class Router:
             return Route(own, tuple(requantized))
         gone, avoided = layout.devices - {self._me, *table.addresses}, {*self.avoided}
         avoided -= {self._me} & self._health.having(Condition.WRONG).keys()  # the others check it
-        choices = gone | table.absent | avoided, gone | avoided, gone | table.absent, gone
+        absent = table.absent - (table.slow & self.needed)
+        choices = gone | absent | avoided, gone | avoided, gone | absent, gone
         known = layout.requantized, layout.generation, layout.offloading
         stranded = layout.blocks(choices[0]) is None
         if (self._me in layout.replicas or stranded) and self._can_answer_alone(layout):
@@ -83,7 +86,8 @@ class Router:
         if table is None or (layout := table.layout) is None:
             return ()
         handing_over = self._previous if self._health.clock() < self._handover_until_s else set()
-        present = table.addresses.keys() - (table.absent - handing_over) - self.avoided.keys()
+        away = table.absent - table.slow - handing_over
+        present = table.addresses.keys() - away - self.avoided.keys()
         return tuple(sorted(present, key=lambda n: (n not in layout.devices, n))[:SOURCES_MAX])
 
     def leave(self, route: Route) -> None:
@@ -93,8 +97,9 @@ class Router:
 
     def follow(self, table: RouteTable) -> None:
         """From now on the agent decides when an absent device is used again."""
-        for node in table.absent:
-            self._health.clear(node, Condition.FAILED, Condition.SLOW)
+        self.needed &= table.slow
+        for node in table.absent - table.slow:
+            self._health.clear(node, Condition.FAILED)
 
     def exclude(self, error: Diverged) -> bool:
         """Exclude the rank that computed a wrong result. Return False if the error names none, or
@@ -115,12 +120,12 @@ class Router:
         """Avoid the device that failed. An error without a device is usually a refusal: some
         standby is still loading, so the devices that it replaces get another chance."""
         health = self._health
+        if isinstance(error, CacheFull) and (table := self._board.table):
+            self.needed = table.slow
         if error.node is None:
             for row in health.findings():
                 if health.clock() >= row.at_s + SECOND_CHANCE_S:
-                    health.clear(row.node, Condition.FAILED, Condition.SLOW)
-        elif isinstance(error, Regroup):
-            health.note(error.node, Condition.SLOW, str(error))
+                    health.clear(row.node, Condition.FAILED)
         else:
             health.failed(error.node, str(error))
 

@@ -188,6 +188,10 @@ class Worker:
         if self._rank is not None and self._mesh is not None:
             if request.split and not (can_split(batch) and self._mesh.has_second_channel):
                 raise FrameError("a batch that cannot be split")
+            if request.works:
+                if len(request.works) != len(self._mesh.works):
+                    raise FrameError("speeds for another number of ranks")
+                self._mesh.divide(request.works)
             self._rank.forward_in_group(batch, hidden, request.split)
             return None
         usage, started_s = Usage(), time.monotonic()

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
 from coeld.engine.batch import POSITION_MAX
+from coeld.engine.bench.work_speed import WorkSpeed
 from coeld.engine.memory.page import sparse_array
 from coeld.engine.model.balance import key_balance
 from coeld.engine.model.graphs import (
@@ -59,6 +60,7 @@ class Runner:
         """The RoPE tables are filled for this many positions."""
         self.passes = 0
         """Counts the passes that have begun."""
+        self.speed = WorkSpeed()
         self.gpu = structs.GpuHooks()
         cosine, sine = (table.ctypes.data for table in self._rope_tables)
         step = STEP_FLOAT32 if manifest.kv_bits == 32 else STEP

@@ -89,6 +89,7 @@ class Pass(Structure):
         ("step", c_float),
         ("coarse", c_float),
         ("tight", c_int32),
+        *int64_fields("timed_neurons timed_ns"),
     )
 
 
@@ -99,7 +100,7 @@ class GpuHooks(Structure):
 
 
 class GroupMember(Structure):
-    _fields_ = int64_fields("wire work weights busy_us buffer have sent until taken due")
+    _fields_ = int64_fields("wire work busy_us buffer have sent until taken due")
 
 
 class Group(Structure):

@@ -7,4 +7,5 @@ Read the modules in this order:
 - `planner` searches for one device's bid; `outlines` and `partition` cut the model to fit.
 - `price` ranks the candidates by the times of `cost`, which `balance` helps with groups.
 - `standby` and `context` complete the chosen layout.
+- `slow_holders` adapts it between rounds.
 """

@@ -260,8 +260,9 @@ class CostModel:
         if len(lots) == 1:
             return computing
         nodes = list(lots)
+        all_reduces_ns = self._all_reduces_ns(nodes, layers, rows, attention_ns + experts_ns)
         return computing._replace(
-            all_reduces=self._all_reduces_ns(nodes, layers, rows, attention_ns + experts_ns),
+            all_reduces=all_reduces_ns + self._preempted_ns(nodes, sum(computing)),
             replies=self._rank_requests_ns(nodes),
             preloading=-self._preloading_ns(nodes, layers, computing) if rows == 1 else 0,
         )
@@ -406,6 +407,12 @@ class CostModel:
         exposed_ns = max(all_gather_ns, wire_ns - computing_ns * HIDING_PERCENT // 100)
         multiply_adds = further_sums * sum_values(self.demand) * SUM_VALUE_COST
         return count * sum(one) + exposed_ns + max(self._compute_ns(nodes, 0, multiply_adds))
+
+    def _preempted_ns(self, nodes: Sequence[NodeId], computing_ns: int) -> int:
+        """Return how long a group stands still while other programs have a rank's CPU. Their time
+        slices outlast a layer, so the other ranks cannot work ahead."""
+        paces = (self.devices[node].pace for node in nodes)
+        return computing_ns * sum(100 - pace.percent for pace in paces if pace.busy) // 100
 
     def _preloading_ns(self, nodes: Sequence[NodeId], layers: int, computing: Cost) -> int:
         """Return what a token saves. While one all-reduce travels, the ranks load the mixer; during

@@ -5,6 +5,7 @@ from typing import Final
 
 from coeld.swarm.deployment.fleet import Fleet, fleet_of
 from coeld.swarm.deployment.planner import plan, price_ns
+from coeld.swarm.deployment.slow_holders import left_out
 from coeld.swarm.deployment.triggers import DRIFT_GAIN_PERCENT, DRIFT_S, GRACE_S
 from coeld.swarm.snapshot import Offer, Swarm
 from coeld.wire.layout import Layout, ranks, stages
@@ -40,15 +41,18 @@ class DriftDetector:
             self._searched = fleet
             self._next_search_at = now + SEARCH_INTERVAL_S
             all_take_part = fleet.devices.keys() >= layout.holders | {swarm.me.origin}
-            self.delay_s = _delay_s(fleet, layout) if all_take_part else None
+            self.delay_s = _delay_s(swarm, fleet, layout) if all_take_part else None
 
 
-def _delay_s(fleet: Fleet, layout: Layout) -> float | None:
+def _delay_s(swarm: Swarm, fleet: Fleet, layout: Layout) -> float | None:
     """Return how long to wait before replacing the layout, or None if that gains too little."""
     best = plan(fleet, None)
     if best is None:
         return None
-    much_cheaper = best.price_ns < price_ns(fleet, layout) * (100 - DRIFT_GAIN_PERCENT) // 100
+    present_ns = price_ns(fleet, layout)
+    if fleet.devices.keys() >= layout.devices and (slow := left_out(swarm, layout)):
+        present_ns = min(present_ns, price_ns(fleet, layout, slow))
+    much_cheaper = best.price_ns < present_ns * (100 - DRIFT_GAIN_PERCENT) // 100
     restores_weights = _is_degraded(layout) and not _is_degraded(best)
     if not (much_cheaper or restores_weights):
         return None

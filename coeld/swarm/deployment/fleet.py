@@ -13,9 +13,10 @@ from statistics import median_low
 from typing import Final, NamedTuple
 
 from coeld.ids import NodeId
-from coeld.sizing.facts import CoreShare, GpuOffer, ModelDemand
+from coeld.sizing.facts import FULL_PACE, CoreShare, GpuOffer, ModelDemand, Pace
 from coeld.sizing.shares import GROUP_MAX, SHARDS_MAX, WORK_MAX
 from coeld.swarm.snapshot import Offer
+from coeld.wire.copying import updated
 from coeld.wire.layout import PARTICIPANTS_MAX, Standing
 from coeld.wire.records import MeasuredLink
 from coeld.wire.workload import DEFAULT_WORKLOAD, WorkloadSummary
@@ -73,6 +74,10 @@ class FleetDevice:
     spare_bytes: int = 0
     cache_bytes: int = 0
     """`Resources` explains these two."""
+    pace: Pace = FULL_PACE
+    """Its speeds include this."""
+    requests_max: int = 0
+    """It coordinates at most this many requests at once; 0 means no limit."""
 
     def read_ns(self, read_bytes: int, multiply_adds: float = 0) -> int:
         reading = read_bytes * 1000 // max(1, self.mb_per_s)
@@ -166,6 +171,8 @@ def _device(demand: ModelDemand, record: Offer, crowd_percent: int) -> FleetDevi
         standing=standing_of(record),
         spare_bytes=record.device.spare_bytes,
         cache_bytes=record.device.cache_bytes,
+        pace=record.device.pace,
+        requests_max=record.device.requests_max,
     )
 
 
@@ -175,10 +182,17 @@ def standing_of(record: Offer) -> Standing:
     return Standing.READY if record.device.probed else Standing.UNMEASURED
 
 
+def lasting_offer(record: Offer) -> Offer:
+    """Return an offer without a slowdown that may be a mere burst."""
+    if record.device.pace.lasting or record.device.pace == FULL_PACE:
+        return record
+    return Offer(updated(record.device, pace=FULL_PACE), record.model)
+
+
 def participants(
     demand: ModelDemand, records: Iterable[Offer], incumbents: Collection[NodeId]
 ) -> list[Offer]:
-    """Choose the devices that take part in a round."""
+    """Return the lasting offers of the devices that take part in a round."""
 
     def order(record: Offer) -> tuple[bool, int, NodeId]:
         speed, _ = _speeds(demand, record)
@@ -186,7 +200,7 @@ def participants(
             speed *= INCUMBENT_BONUS
         return standing_of(record) is Standing.LAST_RESORT, -speed, record.origin
 
-    ranked = sorted(records, key=order)
+    ranked = sorted(map(lasting_offer, records), key=order)
     return ranked[: taking_part(demand, [r.budget_bytes - demand.trunk_bytes for r in ranked])]
 
 
@@ -214,11 +228,11 @@ def both_ways(out: MeasuredLink | None, back: MeasuredLink | None) -> FleetLink 
 
 
 def _speeds(demand: ModelDemand, record: Offer) -> tuple[int, int]:
-    if record.device.gpu:
-        return gpu_speeds(
-            demand, record.device.gpu, record.budget_bytes, record.device.kernel_mb_per_s
-        )
-    return record.device.kernel_mb_per_s, record.device.row_mb_per_s
+    device = record.device
+    decode, prefill = device.kernel_mb_per_s, device.row_mb_per_s
+    if device.gpu:
+        decode, prefill = gpu_speeds(demand, device.gpu, record.budget_bytes, decode)
+    return device.pace.of(decode), device.pace.of(prefill)
 
 
 def gpu_speeds(

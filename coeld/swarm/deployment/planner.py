@@ -12,7 +12,7 @@ Shares follow speed as far as memory allows. A group needs fast, measured links,
 fits no other way. If it exceeds all memory, the cheaper of offloading and requantizing wins.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, pairwise
 from typing import Final, NamedTuple
@@ -104,12 +104,12 @@ def predicted_winner(fleet: Fleet) -> Layout | None:
     return min(bids, key=lambda layout: layout.price_ns, default=None)
 
 
-def price_ns(fleet: Fleet, layout: Layout) -> int:
-    """Price a layout with the present offers and workload. All its holders must offer."""
+def price_ns(fleet: Fleet, layout: Layout, without: Collection[NodeId] = ()) -> int:
+    """Price a layout with the present offers and workload, and with standbys in place of some
+    holders. All devices that then compute must offer."""
+    blocks = layout.blocks(without) or layout.primary
     pricing = Pricing(CostModel(_weighted(fleet), layout.offloading))
-    return pricing.price_ns(
-        pricing.slowest(layout.primary, layout.replicas), len(layout.requantized)
-    )
+    return pricing.price_ns(pricing.slowest(blocks, layout.replicas), len(layout.requantized))
 
 
 def _weighted(fleet: Fleet) -> Fleet:
@@ -131,7 +131,7 @@ def _layout(fleet: Fleet, found: LayoutCandidate, bidder: NodeId | None) -> Layo
     requantized = layer_set(found.requantized, fleet.demand.experts)
     return Layout(
         fleet.demand.experts,
-        tuple(Participant(node, d.work, d.standing) for node, d in fleet.devices.items()),
+        tuple(Participant(n, d.work, d.standing, d.pace.percent) for n, d in fleet.devices.items()),
         found.blocks,
         standby_for(fleet, found.blocks, requantized),
         found.replicas,

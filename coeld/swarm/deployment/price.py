@@ -90,9 +90,10 @@ class Pricing:
 def times(
     model: CostModel, route: Sequence[StageBlocks], coordinator: NodeId, requests: int = 1
 ) -> Times:
-    """Time one of several requests on a route. They decode together, and each waits for the
-    prompts of all."""
+    """Time one of several requests on a route. They decode together, as many at a time as the
+    coordinator admits, and each waits for the prompts of all."""
     workload = model.fleet.workload
-    token_ns = model.step_ns(route, coordinator, requests)
+    admitted = min(requests, model.devices[coordinator].requests_max or requests)
+    token_ns = model.step_ns(route, coordinator, admitted) * requests // admitted
     prompts_ns = requests * model.prompt_ns(route, coordinator, workload.prompt_tokens)
     return Times(token_ns + prompts_ns // workload.answer_tokens, token_ns)

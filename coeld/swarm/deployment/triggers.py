@@ -9,6 +9,7 @@
 | an idle device has lost most others, and is probably cut off itself | after GRACE_S |
 | measurements or the workload promise DRIFT_GAIN_PERCENT (`drift`) | after DRIFT_S |
 | they do, and the layout offloads, requantizes or has a group over slow links | after GRACE_S |
+| a device that was planned as slow has its full speed again | after DRIFT_S |
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -50,7 +51,16 @@ def triggers(swarm: Swarm, layout: Layout | None, offers: Sequence[Offer]) -> di
     if layout is None:
         return {START: 0.0}
     before = {each.device: each.standing for each in layout.participants}
-    return dict([*_arrivals(offers, before), *_losses(swarm, layout, before)])
+    return dict(
+        [*_arrivals(offers, before), *_losses(swarm, layout, before), *_recoveries(layout, offers)]
+    )
+
+
+def _recoveries(layout: Layout, offers: Sequence[Offer]) -> Iterator[tuple[Trigger, float]]:
+    slowed = {each.device for each in layout.participants if each.pace_percent < 100}
+    for record in offers:
+        if record.origin in slowed and record.device.pace.percent == 100:
+            yield Trigger("{} has its full speed again", record.origin), DRIFT_S
 
 
 def _arrivals(

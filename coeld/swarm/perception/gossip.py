@@ -4,14 +4,8 @@ from collections.abc import Iterable
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import NodeConfig
-from coeld.wire.records import (
-    MESSAGE_BYTES_MAX,
-    NO_MODEL,
-    RECORDS_MAX,
-    DeviceRecord,
-    Release,
-    RolloutProgress,
-)
+from coeld.wire.records import MESSAGE_BYTES_MAX, NO_MODEL, RECORDS_MAX, DeviceRecord, Release
+from coeld.wire.rollout import RolloutProgress
 
 DELTA_BYTES_MAX = MESSAGE_BYTES_MAX - 1024  # the rest is for the envelope
 
@@ -28,6 +22,8 @@ def first_record(node: NodeId, incarnation: int, config: NodeConfig) -> DeviceRe
         blob_port=config.blob_port,
         requantize_off=not config.requantize,
         cores=config.cores,
+        cpu_mask=config.cpu_mask,
+        requests_max=config.requests_max,
         spans_off=not config.spans,
         models=(NO_MODEL,),
         coeld_version=config.coeld_version,

@@ -4,8 +4,7 @@ Memory, speeds, links and request rates are measured often and never twice the s
 fluctuation were gossiped, lots would move for noise. So a figure is advertised again only when it
 has left a band around its advertised value. Most are then rounded to the nearest power of STEP, so
 that equal devices bid equally and a hash breaks the tie instead of measurement error. Memory and
-processor speeds decide the shares, so they are advertised as measured, with narrower bands. Speeds
-that a device observes while it works are never advertised.
+processor speeds decide the shares, so they are advertised as measured, with narrower bands.
 """
 
 import math

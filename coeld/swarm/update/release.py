@@ -15,7 +15,8 @@ from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import from_bytes
 from coeld.swarm.events import Admit, Effect, EndRequests, OpenVersion, Report
 from coeld.swarm.snapshot import Offer
-from coeld.wire.records import NO_VERSIONS, Release, RolloutPhase, RolloutProgress, Versions
+from coeld.wire.records import Release
+from coeld.wire.rollout import NO_VERSIONS, RolloutPhase, RolloutProgress, Versions
 
 NEVER: Final = float("inf")
 

@@ -6,7 +6,7 @@ loaded its share, or has it on disk and lacks the memory to load it beside the p
 then the old layout answers. If that cannot, the winner takes over at once.
 
 A device that is gone, paused or still loading after a restart is *absent*: its standby blocks are
-in use until it serves its share again.
+in use until it serves its share again. So is one that only slows the others down.
 """
 
 from collections.abc import Iterable
@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import LotSet
+from coeld.swarm.deployment.slow_holders import left_out
 from coeld.swarm.snapshot import Swarm
 from coeld.swarm.update.grace import reserved_bytes
 from coeld.swarm.update.holdings import Wish
@@ -25,6 +26,8 @@ class Failover(NamedTuple):
     """The standby blocks of these devices are in use."""
     leaving: frozenset[NodeId] = frozenset()
     """These holders are paused, and compute until their standby blocks are loaded."""
+    slow: frozenset[NodeId] = frozenset()
+    """These absent holders are left out for their speed."""
 
 
 def failover(swarm: Swarm, layout: Layout) -> Failover:
@@ -40,17 +43,12 @@ def failover(swarm: Swarm, layout: Layout) -> Failover:
             offer.device.sparing and node not in needed and swarm.can_run(layout, without, False)
         )
         failing = offer.model.failing and node in lacking and swarm.can_run(layout, without)
-        if failing or ((paused or node in lacking) and _is_replaced(swarm, layout, node, absent)):
+        if failing or ((paused or node in lacking) and swarm.is_replaced(layout, node, absent)):
             absent.add(node)
         elif paused:
             leaving.add(node)
-    return Failover(frozenset(absent), frozenset(leaving))
-
-
-def _is_replaced(swarm: Swarm, layout: Layout, node: NodeId, absent: set[NodeId]) -> bool:
-    taken = ((n, layout.standby_lots(n, [node])) for n in swarm.shares(layout, absent | {node}))
-    lacks = any(lots & ~swarm.serving(other, layout) for other, lots in taken)
-    return not lacks and swarm.can_run(layout, absent | {node})
+    slow = left_out(swarm, layout, absent | leaving)
+    return Failover(slow | absent, frozenset(leaving), slow)
 
 
 def served(swarm: Swarm, layout: Layout, absent: frozenset[NodeId]) -> LotSet:

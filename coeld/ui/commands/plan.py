@@ -153,7 +153,12 @@ def run(arguments: argparse.Namespace) -> int:
     if status and status.node.model and status.node.model.hash == found.model:
         routes = status.node.routes
         summary = WorkloadSummary(*astuple(routes.workload)) if routes.workload else usage.summary
-        usage = replace(usage, miss_exponent=routes.miss_exponent, summary=summary)
+        usage = replace(
+            usage,
+            miss_exponent=routes.miss_exponent,
+            summary=summary,
+            decode_time_percent=routes.decode_time_percent or 100,
+        )
     if arguments.users:
         usage = replace(usage, summary=usage.summary._replace(users=arguments.users))
     plan = forecast(found, machines, usage)

@@ -6,6 +6,7 @@ from typing import Final
 
 from coeld.ids import NodeId
 from coeld.ui.render.columns import shortened, table, wrapped
+from coeld.ui.render.pace import pace_text
 from coeld.ui.render.swarm_summary import rounded_rtt, workload_text
 from coeld.wire.status_auction import (
     AuctionStatus,
@@ -68,6 +69,9 @@ def _offers(status: AuctionStatus, name: Namer) -> Iterator[str]:
     yield from table(rows, "<>>>>")
     if hidden := status.offers[shown:]:
         yield f"and {len(hidden)} more without a share; --json lists them"
+    for offer in status.offers[:shown]:
+        if text := pace_text(offer):
+            yield from wrapped(f"{name(offer.node)} is now {text}.")
 
 
 def _prefill_text(gmac_per_s: float) -> str:

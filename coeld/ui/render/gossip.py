@@ -7,6 +7,7 @@ from typing import Final
 from coeld.ids import NodeId
 from coeld.ui.render.columns import GAP, padded, shortened, wrapped
 from coeld.ui.render.overview import short_name
+from coeld.ui.render.pace import pace_text
 from coeld.ui.render.swarm_summary import rounded_rtt, workload_text
 from coeld.ui.render.word_wrap import width
 from coeld.wire.status_gossip import (
@@ -151,6 +152,7 @@ def _processor(record: GossipedRecord) -> str:
         if record.kernel_mb_per_s
         else "not measured",
         f"load {record.cpu_load_percent} %",
+        pace_text(record),
         f"{record.celsius} °C" if record.celsius else "",
         "paused" if record.sparing else "",
     ]

@@ -14,6 +14,7 @@ from coeld.agent.verdict import Named, away, incompatible, present, since
 from coeld.host.durations import duration_text
 from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.ui.render.columns import COLUMNS, shortened
+from coeld.ui.render.pace import pace_text
 from coeld.ui.render.swarm_summary import workload_text
 from coeld.wire.status import OLDER_DAEMON, DaemonStatus, RequestStatus
 from coeld.wire.status_gossip import GossipedRecord
@@ -119,6 +120,11 @@ def _devices(status: DaemonStatus, now: float) -> Iterator[str]:
         yield f"{names[node]:{widths[0]}}  incompatible"
     for one in missing:
         yield f"{names[one.node]:{widths[0]}}  away{since(one.last_seen, now)}"
+    for member in running:
+        if text := pace_text(member):
+            is_left_out = member.node in status.node.routes.left_out
+            effect = " It is left out, because answers are faster without it." * is_left_out
+            yield from _wrapped(f"{names[member.node]} is {text}.{effect}")
     if any(one.serving > _primary_lots(one, status) for one in running):
         yield "Spare memory holds standby copies, in case a device fails."
     if len({one.name for one in running}) < len(running):

@@ -36,7 +36,10 @@ class StartFailed(_Event, frozen=True, tag="start_failed"):
 
 
 class Pong(_Event, frozen=True, tag="pong"):
-    pass
+    """Answers a ping, with two fields of coeld.host.sensors.Speeds."""
+
+    threads: int = 0
+    work_factor: float = 1.0
 
 
 class Pausing(_Event, frozen=True, tag="pausing"):

@@ -218,12 +218,30 @@ static int open_boot_id(void)
     return file;
 }
 
+/* /proc/stat without its lines for single CPUs: other devices are no load on this one's core. */
+static int open_stat(void)
+{
+    const int file = memfd_create("stat", MFD_CLOEXEC);
+    FILE *real = fopen("/proc/stat", "re");
+    for (char line[256]; real != NULL && fgets(line, sizeof line, real) != NULL;)
+        if (strncmp(line, "cpu ", 4) == 0 || strncmp(line, "btime ", 6) == 0)
+            dprintf(file, "%s", line);
+    if (real != NULL)
+        fclose(real);
+    lseek(file, 0, SEEK_SET);
+    return file;
+}
+
 int open64(const char *path, int flags, ...)
 {
     va_list arguments;
     va_start(arguments, flags);
     const int mode = va_arg(arguments, int);
     va_end(arguments);
+    if (lab && strcmp(path, "/proc/stat") == 0)
+        return open_stat();
+    if (lab && strstr(path, "/schedstat") != NULL)
+        path = "/dev/null";
     return lab && strcmp(path, "/proc/sys/kernel/random/boot_id") == 0 ? open_boot_id() : REAL(open64)(path, flags, mode);
 }
 

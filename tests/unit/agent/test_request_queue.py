@@ -21,8 +21,8 @@ from coeld.settings.config import Config
 from coeld.store.store import Store
 from coeld.swarm import events
 from coeld.swarm.node import Node
-from coeld.wire.records import RolloutProgress
 from coeld.wire.requests import Done, GenerationRequest
+from coeld.wire.rollout import RolloutProgress
 from tests.unit.agent.test_engine_client import FAKE, HELLO
 from tests.unit.agent.test_engine_process import OPTIONS
 from tests.unit.swarm.test_node import BIG, CONFIG, ME

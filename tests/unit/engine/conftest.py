@@ -6,7 +6,7 @@ from functools import cache
 
 import pytest
 
-from coeld.engine.distributed import fetcher, group
+from coeld.engine.distributed import fetcher
 from coeld.engine.distributed.rank import Rank
 from coeld.engine.text.tokenizer import ModelText
 from coeld.ids import NodeId
@@ -14,12 +14,6 @@ from coeld.store.store import Store
 from lab.engines.span_devices import A, Device
 from tests.conftest import GRANITE, REAL_MODEL
 from tests.harness.chat_models import FAMILIES, derived
-
-
-@pytest.fixture(autouse=True)
-def no_stragglers(monkeypatch) -> None:
-    """On a busy host, one rank in this process may look several times as slow as another."""
-    monkeypatch.setattr(group, "JUDGED_US", 1 << 60)
 
 
 @pytest.fixture(autouse=True)

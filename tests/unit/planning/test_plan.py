@@ -257,6 +257,18 @@ def test_the_running_swarm_is_planned_with_what_its_devices_told() -> None:
         swarm_machines(typed({"node": {"members": [dead]}}))
 
 
+def test_measured_answers_correct_the_predicted_decode() -> None:
+    demand, machines = shape("Granite-3-1B-A400M").demand(8), read_fleet(f"2x{PI5}")
+    plain, slow = (forecast(demand, machines, Workload(decode_time_percent=n)) for n in (100, 300))
+    assert slow.token_us == pytest.approx(3 * plain.token_us, abs=3)
+    assert sum(part.us for part in slow.parts) == pytest.approx(slow.token_us, abs=10)
+    assert (slow.layout, slow.prefill_us, limit(slow)) == (
+        plain.layout,
+        plain.prefill_us,
+        limit(plain),
+    )
+
+
 def test_names_of_devices_are_printed_as_text(monkeypatch, capsys) -> None:
     member = {
         "status": "alive", "engine": True, "name": "[/srv]\x1b[2J", "node": "a" * 16,

@@ -11,7 +11,8 @@ from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.slot import Slot
 from coeld.swarm.snapshot import Offer, offer_for
 from coeld.wire.demand import SLOTS_MAX, Installed, Priority, Release, Want
-from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord, Versions, read_record
+from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord, read_record
+from coeld.wire.rollout import Versions
 
 FIRST = ModelRecord("0a" * 32, Versions("a", 1), serving=b"1", reserved_bytes=300)
 SECOND = ModelRecord("0b" * 32, Versions("b", 1), serving=b"2", reserved_bytes=700, bids=(b"bid",))

@@ -28,15 +28,13 @@ from coeld.wire.records import (
     Message,
     ModelRecord,
     Release,
-    RolloutPhase,
-    RolloutProgress,
     Status,
     SyncRequest,
-    Versions,
     decode,
     encode,
     read_record,
 )
+from coeld.wire.rollout import RolloutPhase, RolloutProgress, Versions
 from coeld.wire.workload import PeriodTotals, Rates, WorkloadSummary
 
 A, B = NodeId("a" * 16), NodeId("b" * 16)

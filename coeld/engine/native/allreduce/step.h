@@ -20,7 +20,7 @@ enum { SOUND, GONE, LATE, WRONG, REJECTED, STOPPED };
 typedef struct {
     int64_t wire;              /* -1: nobody is there, and nothing is waited for */
     int64_t work;              /* how much it does in the same time as the others */
-    int64_t weights, busy_us;  /* so far: what it was dealt, and how long it has computed by its own word */
+    int64_t busy_us;           /* how long it has computed so far, by its own word */
     char *buffer;              /* of what comes from it; this device's own: of what goes out */
     int64_t have;              /* bytes in that */
     int64_t sent, until;       /* the bytes of this device's buffer that it is still to get */

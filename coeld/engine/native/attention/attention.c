@@ -185,18 +185,13 @@ static int attend(Attention *job, Rows *attended)
     return done;
 }
 
-int64_t coeld_own_shards(const Stream *stream, const Place *place, const Part *shards, int64_t weights, int64_t *which,
-                         uint64_t *working)
+int64_t coeld_own_shards(const Stream *stream, const Place *place, const Part *shards, int64_t *which, uint64_t *working)
 {
     Group *group = stream->pass->group;
     int64_t count = 0;
     *working = 0;
     for (int64_t shard = 0; shard < place->shards; shard++) {
         const uint64_t holders = group ? shards[shard].holders : 0;
-        for (uint64_t left = holders; left != 0; left &= left - 1) {
-            const RowRange rows = rows_of_rank(&shards[shard], __builtin_ctzll(left), stream->rows);
-            group->members[__builtin_ctzll(left)].weights += weights * (rows.stop - rows.first) / stream->rows;
-        }
         *working |= holders;
         if (group == NULL || (holders >> group->me & 1 && !group->fault))
             which[count++] = shard;
@@ -224,7 +219,7 @@ int coeld_add_shards(const Team *team, const Stream *stream, const Part *shards,
 int coeld_attention(const Team *team, const AttentionShape *shape, const Part *shards, const Stream *stream)
 {
     const Pass *pass = stream->pass;
-    const int64_t rows = stream->rows, weights = 2 * (shape->heads + shape->kv_heads) * shape->dim * stream->hidden;
+    const int64_t rows = stream->rows;
     Attention job = {team, shape, pass, shards, .segments = pass->segments, .segment_count = pass->segment_count,
                      .rows = rows, .q_width = shape->heads * shape->dim, .input = stream->x,
                      .outputs_only = stream->outputs_only};
@@ -232,7 +227,7 @@ int coeld_attention(const Team *team, const AttentionShape *shape, const Part *s
         return 0;
     const Stream *active = &job.active.stream;
     uint64_t working;
-    job.count = coeld_own_shards(active, &shape->place, shards, weights, job.which, &working);
+    job.count = coeld_own_shards(active, &shape->place, shards, job.which, &working);
     Rows attended = {0};
     int done = rows_of(team, &job.x, &shape->place.form, stream->hidden, stream->x, rows);
     done = done && (job.count == 0 || attend(&job, &attended));

@@ -1,5 +1,6 @@
 /* The experts of a layer: which rows ask which, who computes them, and their neurons. */
 #include "gpu.h"
+#include "pool.h"
 #include "../allreduce/step.h"
 #include "../support/onnxruntime.h"
 
@@ -161,7 +162,13 @@ static int compute_inner(Experts *job, const Stream *stream)
             return 0;
     }
     job->size = task_neurons(job, stream->rows);
+    const int64_t began_ns = coeld_now_ns();
     job->team->share(job->team, inner_tile, (size_t)(job->count * tasks_of(job->widest, job->size)), job);
+    if (stream->rows < PROMPT_MIN) {
+        stream->pass->timed_ns += coeld_now_ns() - began_ns;
+        for (int64_t e = 0; e < job->count; e++)
+            stream->pass->timed_neurons += job->asked[e].session ? 0 : job->asked[e].width;
+    }
     return run_sessions(job, stream);
 }
 
@@ -197,8 +204,11 @@ static const RowList *list_of(const Experts *job, const RowList *listed, int64_t
 /* How many rows ask each part of the layer: as `list_of`, without a division for each. */
 static void count_asking(const Experts *job, const RowList *listed, int32_t *asking)
 {
-    for (int64_t e = 0; e < job->shape->count; e++)
-        asking[e] = e < job->routed ? (int32_t)listed[e].count : asking[e - job->routed];
+    const int64_t count = job->shape->count, routed = fewer(job->routed, count);
+    for (int64_t e = 0; e < routed; e++)
+        asking[e] = (int32_t)listed[e].count;
+    for (int64_t e = routed; e < count; e += routed)
+        memcpy(asking + e, asking, (size_t)fewer(routed, count - e) * sizeof *asking);
     for (int64_t e = 0; e < job->shape->shared; e++)
         asking[job->shape->count + e] = (int32_t)listed[job->routed].count;
 }
@@ -242,7 +252,7 @@ static int relieve(const Group *group, const Wanted *wanted, int64_t count, int6
     Load best = busiest;
     const Wanted *moved = NULL;
     for (const Wanted *part = wanted; part < wanted + count; part++) {
-        if (*part->rank != busiest.rank)
+        if (part->copies == 1 || *part->rank != busiest.rank)
             continue;
         const Load one = best_holder(group, part->holders, loads, part->load);
         if (ends_before(group, one, best))
@@ -276,15 +286,16 @@ void coeld_balance(const Group *group, const Part *parts, int64_t count, const i
         continue;
 }
 
-/* Deal out the parts that rows are `asking` (count), of so many `weights` each. What others get becomes 0 there, and
+/* Deal out the parts that rows are `asking` (count). What others get becomes 0 there, and
  * so does all once the group is over. Returns the ranks that have work, a bit for each. */
-static uint64_t deal(Group *group, const Part *parts, int64_t count, int64_t weights, int32_t *asking, int32_t *ranks)
+static uint64_t deal(Group *group, const Part *parts, int64_t count, int32_t *asking, int32_t *ranks)
 {
     uint64_t working = 0;
     coeld_balance(group, parts, count, asking, ranks);
     for (int64_t at = 0; at < count; at++) {
-        if (ranks[at] >= 0)
-            group->members[ranks[at]].weights += weights, working |= 1ull << ranks[at];
+        if (ranks[at] < 0)
+            continue;
+        working |= 1ull << ranks[at];
         if (ranks[at] != group->me || group->fault)
             asking[at] = 0;
     }
@@ -365,7 +376,7 @@ static int add_experts(const Team *team, const ExpertShape *shape, const Part *e
 {
     coeld_take_turn(stream->pass->group); /* only now, so that the routers' all-gather is hidden too */
     const int64_t rows = stream->rows, count = shape->count + shape->shared, lists = gates->count + 1;
-    const int64_t all = rows * lists, weights = 3 * shape->width * stream->hidden;
+    const int64_t all = rows * lists;
     const int64_t widest = shape->width > shape->shared_width ? shape->width : shape->shared_width;
     const size_t size = (size_t)lists * sizeof(RowList) + (size_t)count * (sizeof(Term) + sizeof(Asked)) +
                         (size_t)(2 * all + 2 * count) * 4;
@@ -379,7 +390,7 @@ static int add_experts(const Team *team, const ExpertShape *shape, const Part *e
     list_rows(listed, gates, borrowers, shape->shared > 0, rows, which, chosen);
     count_asking(&job, listed, asking);
     Group *group = stream->pass->group;
-    const uint64_t working = group ? deal(group, experts, count, weights, asking, asking + count) : 0;
+    const uint64_t working = group ? deal(group, experts, count, asking, asking + count) : 0;
     job.on_gpu = coeld_gpu_experts(team, shape, experts, stream, gates, asking);
     const int done = compute_waves(&job, listed, experts, stream, asking, working);
     for (int64_t i = 0; i < job.forms; i++)

@@ -30,8 +30,7 @@ static inline void mark_filled(const Place *place, const Segment *segment, int64
 }
 
 /* The shards that this rank computes, and their number. `working`: the ranks that have any. */
-int64_t coeld_own_shards(const Stream *stream, const Place *place, const Part *shards, int64_t weights, int64_t *which,
-                         uint64_t *working);
+int64_t coeld_own_shards(const Stream *stream, const Place *place, const Part *shards, int64_t *which, uint64_t *working);
 
 /* Add those shards' output projections of `inner` to the stream, or `on_gpu` if the GPU has computed them. */
 int coeld_add_shards(const Team *team, const Stream *stream, const Part *shards, const int64_t *which, int64_t count,

@@ -11,6 +11,9 @@ void coeld_set_threads(int count);
 /* A team of these kernels and the pool. Any number of threads may use teams at once. */
 Team coeld_team(const Processor *with);
 
+/* The monotonic clock. */
+int64_t coeld_now_ns(void);
+
 /* Idle workers stop spinning, and sleep until the next loop or offer. */
 void coeld_pause_workers(void);
 

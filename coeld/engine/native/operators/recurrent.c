@@ -256,13 +256,13 @@ static int mix(Job *job, Rows *mixed)
 int coeld_recurrent(const Team *team, const Recurrent *mixer, const Part *shards, const Stream *stream)
 {
     const Pass *pass = stream->pass;
-    const int64_t rows = stream->rows, weights = (mixer->width + mixer->gate_width + mixer->inner) * stream->hidden;
+    const int64_t rows = stream->rows;
     Job job = {team, mixer, pass, shards, .segments = pass->segments, .segment_count = pass->segment_count,
                .rows = rows, .input = stream->x};
     if (!rows_of(team, &job.x, &mixer->place.form, stream->hidden, stream->x, rows))
         return 0;
     uint64_t working;
-    job.count = coeld_own_shards(stream, &mixer->place, shards, weights, job.which, &working);
+    job.count = coeld_own_shards(stream, &mixer->place, shards, job.which, &working);
     const int failed = pass->group != NULL && pass->group->fault; /* then the rows are garbage */
     for (int64_t i = 0, row = 0; !failed && i < job.segment_count; row += job.segments[i++].count)
         save_wanted(&job, &job.segments[i], row);

@@ -14,7 +14,8 @@ from coeld.ids import Lot
 from coeld.store.store import Store
 from coeld.swarm.events import ReleaseFound
 from coeld.swarm.update.disk import Wanted
-from coeld.wire.records import Release, RolloutProgress
+from coeld.wire.records import Release
+from coeld.wire.rollout import RolloutProgress
 from tests.unit.agent.weights.test_blobs import holding
 from tests.unit.agent.weights.test_weights import Device
 

@@ -1,7 +1,6 @@
 """Tensor parallelism: real engines on a tiny model, with real sockets."""
 
 import contextlib
-import itertools
 import socket
 import struct
 import threading
@@ -10,10 +9,10 @@ from random import Random
 
 import numpy as np
 import pytest
+from msgspec import structs
 
 from coeld.engine.batch import Batch, Opening, Segment
 from coeld.engine.bench.measure import logits_of
-from coeld.engine.distributed import group
 from coeld.engine.distributed.client import Silence
 from coeld.engine.distributed.frames import GroupPlan, RankInfo
 from coeld.engine.distributed.mesh import Mesh
@@ -191,30 +190,21 @@ def test_a_group_goes_on_without_a_replica_that_is_dropped_in_mid_answer(device,
     assert request.stats.computed_tokens == len(request.tokens) - 1
 
 
-@pytest.mark.parametrize("replaceable", [True, False])
-def test_a_straggler_is_avoided_if_others_hold_its_experts(
-    device, expected, monkeypatch, replaceable: bool
-) -> None:
-    asked, _slow = gathered([device(A, lots=LOTS if replaceable else LOW), device(B)])
-    monkeypatch.setattr(group, "JUDGED_US", 1)
-    monkeypatch.setattr(group.GroupStage, "_work", counted_work(busy_us=(1, 1000)))
-    assert (asked.answer(), asked.failed) == (expected, [])
-    assert asked.calls() == {B: 2 if replaceable else TOKENS}
-    avoided = {B: "it is far slower than the other ranks"} if replaceable else {}
-    assert asked.scheduler.router.avoided == avoided
+def test_all_ranks_divide_their_work_anew_in_mid_answer(device, expected, monkeypatch) -> None:
+    asked, _slow = gathered([device(A), device(B)], works=[3, 3])
+    request, divide, shares = half_way(asked), Mesh.divide, []
 
+    def recorded(mesh: Mesh, works) -> None:
+        divide(mesh, works)
+        first, second = map(len, mesh.vocabulary)
+        shares.append((mesh.rank, [each.work for each in mesh.channels[0].members], first > second))
 
-def test_a_rank_that_is_as_slow_as_planned_is_no_straggler(device, expected, monkeypatch) -> None:
-    asked, _slow = gathered([device(A), device(B, lots=HIGH)], works=[8, 1])
-    monkeypatch.setattr(group, "JUDGED_US", 1)
-    monkeypatch.setattr(group.GroupStage, "_work", counted_work(busy_us=(100, 800)))
-    assert (asked.answer(), asked.calls()) == (expected, {B: TOKENS})
-
-
-def counted_work(busy_us):
-    """In place of the clock: ranks are busy for so long with equal weights."""
-    passes = itertools.count(1)
-    return lambda _stage: [group.Work(1000 * n, us * n) for n in [next(passes)] for us in busy_us]
+    monkeypatch.setattr(Mesh, "divide", recorded)
+    asked.follow(structs.replace(asked.model.board.table, works={B: 1}))
+    asked.finish()
+    assert shares == [(0, [3, 1], True), (1, [3, 1], True)]
+    assert (request.listener.tokens, asked.failed) == (expected, [])
+    assert request.stats.computed_tokens == len(request.tokens) - 1
 
 
 @pytest.fixture(scope="module")

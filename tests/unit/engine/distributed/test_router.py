@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.engine.distributed import router
-from coeld.errors import CacheFull, Diverged, PeerGone, PeerRefused, Regroup
+from coeld.errors import CacheFull, Diverged, PeerGone, PeerRefused
 from coeld.sizing.lot_sets import LotForm
 from coeld.wire.layout import alone, ranks
 from coeld.wire.routes import RouteTable
@@ -54,10 +54,28 @@ def test_the_standby_replaces_a_holder_unless_it_is_gone_itself(asked, absent, g
     assert used(asked) == [node]
 
 
-@pytest.mark.parametrize(("error", "seconds"), [(PeerGone, 5), (Regroup, 60)])
-def test_a_device_is_avoided_for_a_time(asked, clock, error, seconds: float) -> None:
-    asked.scheduler.router.failed(error("why", B))
-    clock.now_s += seconds - 0.5
+def test_a_slow_holder_lends_its_pages_and_computes_when_memory_is_short(asked) -> None:
+    table, chooser = asked.model.board.table, asked.scheduler.router
+    slow = replace(table, absent=frozenset([B]), slow=frozenset([B]))
+    asked.follow(slow)
+    assert (used(asked), B in chooser.sources()) == ([C], True)
+    chooser.failed(CacheFull("full"))
+    asked.follow(slow)
+    assert used(asked) == [B]
+    asked.follow(table)
+    asked.follow(slow)
+    assert used(asked) == [C]
+
+
+def test_a_slow_holder_takes_over_if_its_standby_fails(asked) -> None:
+    asked.follow(replace(asked.model.board.table, absent=frozenset([B]), slow=frozenset([B])))
+    asked.scheduler.router.failed(PeerGone("gone", C))
+    assert used(asked) == [B]
+
+
+def test_a_device_is_avoided_for_a_time(asked, clock) -> None:
+    asked.scheduler.router.failed(PeerGone("why", B))
+    clock.now_s += 4.5
     assert (used(asked), asked.scheduler.router.avoided) == ([C], {B: "why"})
     clock.now_s += 0.5
     assert (used(asked), asked.scheduler.router.avoided) == ([B], {})
@@ -73,7 +91,7 @@ def test_once_a_device_is_absent_the_agent_decides_when_it_is_back(asked) -> Non
 
 
 def test_an_avoided_device_is_tried_again_if_its_standby_refuses(asked, clock) -> None:
-    asked.scheduler.router.failed(Regroup("slow", B))
+    asked.scheduler.router.failed(PeerGone("gone", B))
     for node in C, B:
         asked.scheduler.router.failed(PeerRefused("not loaded"))
         assert used(asked) == [node]

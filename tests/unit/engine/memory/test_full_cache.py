@@ -49,7 +49,6 @@ def two(request, device, monkeypatch):
     size of an OS page."""
     os_page = max(page_format.OS_PAGE, getattr(request, "param", 0))
     use_os_page(monkeypatch, os_page)
-    monkeypatch.setattr("coeld.engine.distributed.group.STRAGGLER_FACTOR", float("inf"))
     devices = gathered([device(A), device(B)])
     devices[0].until(devices[0].submit(2), 1)
     for kv in (each.model.kv for each in devices):

@@ -70,8 +70,7 @@ def evict_windows(kv) -> None:
             kv._evict()
 
 
-def test_a_chat_holds_only_its_window_and_computes_only_what_is_new(swarm, exact, monkeypatch):
-    monkeypatch.setattr("coeld.engine.distributed.group.STRAGGLER_FACTOR", float("inf"))
+def test_a_chat_holds_only_its_window_and_computes_only_what_is_new(swarm, exact):
     limit_to_windows(swarm, len(LONG) + 60)
     first = turn(swarm[0], LONG, 20)
     assert (first.generated, first.stats.computed_tokens <= len(LONG) + 19 + 3 * 128) == (20, True)

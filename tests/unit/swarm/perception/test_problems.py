@@ -8,7 +8,8 @@ from coeld.sizing.facts import ModelDemand
 from coeld.swarm.perception.problems import lost_table, lost_weights, problems, table_at_risk
 from coeld.swarm.snapshot import Offer
 from coeld.wire.demand import Installed
-from coeld.wire.records import DeviceRecord, ModelRecord, Release, TableHolding, Versions
+from coeld.wire.records import DeviceRecord, ModelRecord, Release, TableHolding
+from coeld.wire.rollout import Versions
 
 DEMAND = ModelDemand(ModelHash("5e" * 32), "small", 2, 4, 1000, 50_000_000)
 ONE, TWO, THREE = (

@@ -10,14 +10,8 @@ from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import lot_set, to_bytes
 from coeld.swarm.snapshot import Offer
 from coeld.swarm.update.release import all_may_switch
-from coeld.wire.records import (
-    DeviceRecord,
-    ModelRecord,
-    Release,
-    RolloutPhase,
-    RolloutProgress,
-    Versions,
-)
+from coeld.wire.records import DeviceRecord, ModelRecord, Release
+from coeld.wire.rollout import RolloutPhase, RolloutProgress, Versions
 
 OLD = ModelDemand(ModelHash("0" * 64), "m", layers=3, experts=2, lot_bytes=10, trunk_bytes=100)
 NEW = dataclasses.replace(OLD, model=ModelHash("1" * 64), version=2)

@@ -1,0 +1,108 @@
+"""Measures how much of the processor other programs leave to the engine.
+
+Their use of the engine's CPUs is the busy time in /proc/stat, less that of this daemon's processes.
+While the engine is idle, that gives an estimate. While it works, the scheduler's statistics show
+how long its threads have waited for a CPU; waiting for a peer or a disk is not in them. Source:
+kernel.org, filesystems/proc.rst and scheduler/sched-stats.rst.
+"""
+
+import os
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from coeld.host.small_files import ROOT, text
+
+CONTENDED_BELOW: Final = 0.9
+"""Above this estimated share, the engine's threads can only have waited for coeld itself."""
+INTERVAL_TICKS_MIN: Final = 50
+"""A shorter interval, in hundredths of a second, is too coarse and is added to the next."""
+RUNNABLE_NS_MIN: Final = 500_000_000
+"""The engine has worked if its threads wanted a CPU for this long."""
+
+
+class RunnableTime(NamedTuple):
+    running_ns: int = 0
+    waiting_ns: int = 0
+
+    def since(self, earlier: "RunnableTime") -> "RunnableTime":
+        """Threads that have ended take their times with them, so a difference may be too low."""
+        return RunnableTime(*(max(0, now - then) for now, then in zip(self, earlier, strict=True)))
+
+    @property
+    def share(self) -> float:
+        return self.running_ns / sum(self) if self.waiting_ns else 1.0
+
+
+class CpuTicks(NamedTuple):
+    total: int
+    busy: int
+    not_nice: int
+    """This part of `busy` leaves out programs that run at a low priority."""
+    own: int
+
+
+def runnable_time(pid: int, root: Path = ROOT) -> RunnableTime:
+    """Add up the threads of a process. Both times are 0 if the kernel does not keep them."""
+    rows = [fields[:2] for fields in _of_threads(pid, "schedstat", root) if fields]
+    return RunnableTime(*(sum(map(int, column)) for column in zip(*rows, strict=True)))
+
+
+class ContentionSensor:
+    def __init__(self, root: Path = ROOT) -> None:
+        self._root = root
+        self._last: tuple[int, CpuTicks, RunnableTime] | None = None
+        self._share = self._at_work = 1.0
+        """The second is kept while the load lasts: full CPUs do not show how many want them."""
+
+    def share(self, engine_pid: int, cpus: Collection[int], threads: int) -> float:
+        """Return the part of their time that the engine's threads can get, from 0 to 1."""
+        now = engine_pid, self._ticks(engine_pid, cpus), runnable_time(engine_pid, self._root)
+        if self._last is None or self._last[0] != engine_pid or now[1].total < self._last[1].total:
+            self._last = now
+        ticks = CpuTicks(*(new - old for new, old in zip(now[1], self._last[1], strict=True)))
+        if ticks.total < INTERVAL_TICKS_MIN * len(cpus):
+            return self._share
+        runnable, self._last = now[2].since(self._last[2]), now
+        others = max(0, ticks.busy - ticks.own)
+
+        def fair_share(rival_ticks: int) -> float:
+            return 1 / (min(1, threads / len(cpus)) + rival_ticks / ticks.total)
+
+        if fair_share(others) >= CONTENDED_BELOW:
+            self._at_work = 1.0
+        elif sum(runnable) >= RUNNABLE_NS_MIN:
+            self._at_work = runnable.share
+        self._share = min(self._at_work, fair_share(min(others, ticks.not_nice)))
+        return self._share
+
+    def _ticks(self, engine_pid: int, cpus: Collection[int]) -> CpuTicks:
+        """Interrupts do not count as busy, since coeld's own traffic causes many."""
+        names = tuple(f"cpu{cpu} " for cpu in cpus)
+        total = busy = not_nice = 0
+        for line in text(self._root / "proc/stat").splitlines():
+            if line.startswith(names):
+                user, nice, system, *rest = map(int, line.split()[1:9])
+                total += user + nice + system + sum(rest)
+                busy += user + nice + system
+                not_nice += user + system
+        return CpuTicks(total, busy, not_nice, self._own_ticks({os.getpid(), engine_pid}))
+
+    def _own_ticks(self, pids: set[int]) -> int:
+        """Add up these processes and their descendants, also those that have ended."""
+        counted: dict[int, int] = {}
+        while pids := pids - counted.keys():
+            pid = pids.pop()
+            fields = text(f"{self._root}/proc/{pid}/stat").rpartition(")")[2].split()
+            counted[pid] = sum(map(int, fields[11:15]))  # utime, stime, cutime, cstime
+            for children in _of_threads(pid, "children", self._root):
+                pids.update(map(int, children))
+        return sum(counted.values())
+
+
+def _of_threads(pid: int, file: str, root: Path) -> list[list[str]]:
+    try:
+        with os.scandir(f"{root}/proc/{pid}/task") as threads:
+            return [text(f"{thread.path}/{file}").split() for thread in threads]
+    except OSError:  # it has ended
+        return []

@@ -1,0 +1,58 @@
+"""Adapts a layout to holders that have slowed down, without moving weights. Pure."""
+
+from collections.abc import Collection
+
+from coeld.ids import NodeId
+from coeld.sizing.shares import WORK_MAX
+from coeld.swarm.deployment.cost import CostModel
+from coeld.swarm.deployment.fleet import fleet_of
+from coeld.swarm.deployment.price import Pricing
+from coeld.swarm.snapshot import Swarm
+from coeld.wire.layout import Layout
+
+
+def changed_works(swarm: Swarm, layout: Layout) -> dict[NodeId, int]:
+    """Return the present `Participant.work` of the devices whose pace is not as planned."""
+    found = {}
+    for each in layout.participants:
+        offer = swarm.records.get(each.device)
+        if offer and (percent := offer.device.pace.percent) != each.pace_percent:
+            found[each.device] = min(WORK_MAX, max(1, each.work * percent // each.pace_percent))
+    return found
+
+
+def left_out(swarm: Swarm, layout: Layout, absent: Collection[NodeId] = ()) -> frozenset[NodeId]:
+    """Return the slowed holders without which requests end sooner. Standbys replace the `absent`
+    ones already. A single holder stays: requests go to a replica if that is faster."""
+    without = swarm.gone(layout).union(absent)
+    paces = {node: swarm.records[node].device.pace for node in layout.holders - without}
+    slowed = sorted((pace, node) for node, pace in paces.items() if pace.percent < 100)
+    if not slowed or len(paces) == 1 or layout.blocks(without) is None:
+        return frozenset()
+    offers = [swarm.records[node] for node in sorted(layout.devices - without)]
+    pricing = Pricing(CostModel(fleet_of(swarm.demand, offers, swarm.workload), layout.offloading))
+
+    def request_ns(nodes: Collection[NodeId]) -> int:
+        return pricing.on_blocks(layout.blocks(nodes) or (), swarm.workload.users).request_ns
+
+    for pace, node in slowed:
+        fewer = without | {node}
+        if (
+            swarm.can_run(layout, fewer, offloading=False)
+            and swarm.is_replaced(layout, node, without)
+            and (pace.lasting or _is_standby_in_memory(swarm, layout, node))
+            and request_ns(fewer) < request_ns(without)
+        ):
+            without = fewer
+    return without.intersection(paces)
+
+
+def _is_standby_in_memory(swarm: Swarm, layout: Layout, node: NodeId) -> bool:
+    owned, caches = swarm.shares(layout), dict(layout.cache_bytes)
+
+    def holds_all(other: NodeId) -> bool:
+        lots = owned.get(other, 0) | layout.standby_lots(other)
+        size = swarm.demand.bytes_of(lots, layout.requantized_lots)
+        return size + caches.get(other, 0) <= swarm.room_bytes(other)
+
+    return all(holds_all(other) for other in layout.devices if layout.standby_lots(other, [node]))

@@ -1,0 +1,49 @@
+"""Decides which part of its calibrated speed a device offers. Pure.
+
+A slowdown is advertised once it has held for a few samples, and routes follow it at once. Placement
+sees it only when it is *lasting*, so a burst moves no weights, even if a round opens during it.
+"""
+
+from collections import deque
+from collections.abc import Iterable
+from typing import Final
+
+from coeld.sizing.facts import FULL_PACE, Pace
+from coeld.swarm.perception.thresholds import SPEED_BAND, moved
+from coeld.wire.records import DeviceRecord
+
+SAMPLES: Final = 2
+"""This many samples in a row must agree on a change."""
+SLOW_BELOW_PERCENT: Final = 85
+RECOVERED_FROM_PERCENT: Final = 90
+LASTING_S: Final = 90.0
+
+
+class PaceFilter:
+    def __init__(self) -> None:
+        self._recent = deque([FULL_PACE] * SAMPLES, maxlen=SAMPLES)
+        self._pace = FULL_PACE
+        self._full_at = 0.0
+
+    def update(self, sample: Pace, now: float) -> Pace:
+        """Return what to advertise after this sample."""
+        self._recent.append(sample)
+        lowest, highest = min(self._recent), max(self._recent)
+        nearest = min(max(lowest, self._pace), highest)
+        if self._pace == FULL_PACE:
+            self._full_at = now
+            if highest.percent < SLOW_BELOW_PERCENT:
+                self._pace = highest
+        elif lowest.percent >= RECOVERED_FROM_PERCENT:
+            self._pace = FULL_PACE
+        elif moved(self._pace.percent, nearest.percent, *SPEED_BAND):
+            self._pace = nearest
+        is_lasting = self._pace != FULL_PACE and now - self._full_at >= LASTING_S
+        return self._pace._replace(lasting=is_lasting)
+
+
+def shares_cpus(me: DeviceRecord, others: Iterable[DeviceRecord]) -> bool:
+    """Return whether another member may run on this one's CPUs. Its work would look like another
+    program's, and real load slows both alike, so such members offer their full speed."""
+    neighbours = (each for each in others if each.cores.machine == me.cores.machine)
+    return any(each.cpu_mask & me.cpu_mask for each in neighbours)

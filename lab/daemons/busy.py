@@ -1,0 +1,40 @@
+"""Runs two daemons on a CPU each, and other programs beside one of them."""
+
+import os
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from lab.daemons import driver
+from lab.daemons.agents import running
+
+
+class PinnedDevice(driver.Device):
+    def pinned(self, *command: str | Path) -> list[str | Path]:
+        return ["taskset", "-c", str(sorted(os.sched_getaffinity(0))[self.number - 1]), *command]
+
+    def command(self, *words: str | Path) -> list[str | Path]:
+        return self.pinned(*super().command(*words))
+
+    @contextmanager
+    def busy(self, programs: int) -> Iterator[None]:
+        with ExitStack() as stack:
+            for _ in range(programs):
+                loop = self.pinned("sh", "-c", "while :; do :; done")
+                stack.callback(
+                    stack.enter_context(subprocess.Popen(loop, start_new_session=True)).kill
+                )
+            yield
+
+
+@contextmanager
+def pinned_pair(folder: Path) -> Iterator[list[PinnedDevice]]:
+    """Start an encrypted swarm in which each device has room for all of Granite."""
+    key, ports = driver.new_key(), driver.free_ports(2)
+    devices = [PinnedDevice(n, folder / f"d{n}", model=driver.GRANITE, key=key) for n in (1, 2)]
+    for device, port in zip(devices, ports, strict=True):
+        device.configure(port, ports[0], 2500, 1)
+    with running(*devices):
+        driver.wait_quiet(devices)
+        yield devices

@@ -1,0 +1,38 @@
+"""A conversation on two daemons, while other programs take the core of one and give it back."""
+
+import os
+
+import pytest
+
+from coeld.ui.cli import main
+from lab.daemons.busy import pinned_pair
+from lab.daemons.group import Chat
+
+pytestmark = [pytest.mark.slow, pytest.mark.model, pytest.mark.swarm]
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="each daemon needs an idle CPU")
+def test_a_busy_device_is_left_out_and_then_computes_again(granite_store, tmp_path, capsys):
+    def turn(left_out: int) -> Chat:
+        for device in idle, busy:
+            device.wait(lambda status: len(status["node"]["routes"]["left_out"]) == left_out)
+        return Chat(busy, "Tell a long story. " * 50, 24).finish()
+
+    def said(command: str) -> str:
+        assert main([command, "--socket", str(idle.socket)]) == 0
+        return " ".join(capsys.readouterr().out.split())
+
+    with pinned_pair(tmp_path) as (idle, busy):
+        turns = [turn(0)]
+        with busy.busy(2):
+            turns.append(turn(1))
+            assert "device-2 is busy with other programs, at " in said("status")
+            assert "It is left out" in said("status")
+            assert "device-2 is now busy with other programs" in said("auction")
+        turns.append(turn(0))
+        assert "device-2 is busy" not in said("status")
+        measured_us = idle.wait()["engine"]["token"]["measured_us"]
+    assert [len(each.details["devices"]) for each in turns] == [2, 1, 2]
+    assert len({each.text for each in turns}) == 1
+    assert all(each.usage["prompt_tokens_details"]["cached_tokens"] >= 256 for each in turns[1:])
+    assert measured_us

@@ -1,0 +1,90 @@
+"""The processor's share, from a /proc that is written here, and from the real one."""
+
+import os
+import subprocess
+
+import pytest
+
+from coeld.host.contention import ContentionSensor, runnable_time
+from coeld.host.sensors import Sensors, Speeds
+from tests.faults.test_swarm import poll
+
+ENGINE, JOB = 5_000_001, 5_000_002
+
+
+class Board:
+    def __init__(self, root, cpus=4, threads=4):
+        self.root, self.cpus, self.threads = root, cpus, threads
+        self.sensor, self.sums = ContentionSensor(root), [0.0] * 6
+        self.sample()
+
+    def sample(self, others=0.0, nice=0.0, engine=0.0, job=0.0, waiting=0.0):
+        """Let two seconds pass, with these loads in cores."""
+        loads = others, nice, engine, job, waiting, self.cpus - others - nice - engine - job
+        self.sums = [old + 200 * new for old, new in zip(self.sums, loads, strict=True)]
+        others, nice, engine, job, waiting, idle = map(round, self.sums)
+        me = os.getpid()
+        files = {
+            "stat": f"cpu0 {others} {nice + engine} {job} {idle} 0 0 0 0\ncpu10 {idle} 0 0 0",
+            f"{me}/task/{me}/children": f"{ENGINE} {JOB} ",
+            f"{ENGINE}/stat": f"{ENGINE} (a) b) R {'0 ' * 10}{engine} 0 0 0",
+            f"{JOB}/stat": f"{JOB} (job) R {'0 ' * 10}0 0 0 {job}",
+            f"{ENGINE}/task/{ENGINE}/schedstat": f"{engine * 10**7} {waiting * 10**7} 1",
+        }
+        for name, text in files.items():
+            (path := self.root / "proc" / name).parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+        return round(self.sensor.share(ENGINE, range(self.cpus), self.threads), 2)
+
+
+@pytest.mark.parametrize(
+    ("loads", "share"),
+    [
+        ({}, 1),
+        ({"others": 1}, 0.8),
+        ({"others": 4}, 0.5),
+        ({"nice": 4}, 1),
+        ({"nice": 2, "engine": 2, "waiting": 2}, 0.5),
+        ({"engine": 4, "waiting": 4}, 1),
+        ({"engine": 2, "job": 2, "waiting": 2}, 1),
+        ({"engine": 0.5}, 1),
+    ],
+)
+def test_only_other_programs_lower_the_share(tmp_path, loads, share):
+    assert Board(tmp_path).sample(**loads) == share
+
+
+def test_load_on_cpus_that_the_engine_does_not_need_costs_nothing(tmp_path):
+    assert Board(tmp_path, threads=2).sample(others=2) == 1
+
+
+def test_the_share_at_work_is_kept_until_the_load_ends(tmp_path):
+    board = Board(tmp_path)
+    assert board.sample(others=3, engine=1, waiting=3) == 0.25
+    assert [board.sample(others=n) for n in (4, 0, 4)] == [0.25, 1, 0.5]
+
+
+def test_a_system_without_these_files_counts_as_idle(tmp_path):
+    sensor = ContentionSensor(tmp_path)
+    assert [sensor.share(ENGINE, [0], 1) for _ in range(2)] == [1, 1]
+    assert runnable_time(ENGINE, tmp_path).share == 1
+
+
+def test_slow_work_lowers_the_pace_without_blaming_other_programs(tmp_path):
+    speeds = Speeds(1000, threads=1, work_factor=0.3)
+    assert Sensors(0, 0, tmp_path).sample(speeds, os.getpid()).pace == (30, False, False)
+
+
+def test_a_real_program_on_the_engines_cpu_makes_the_device_busy(tmp_path):
+    """The shell ends at once, so its loop is no descendant of this process."""
+    pinned = "taskset", "-c", str(max(os.sched_getaffinity(0)))
+    loop = "timeout 120 sh -c 'while :; do :; done' >/dev/null & echo $!"
+    rival, sensors = (
+        int(subprocess.check_output([*pinned, "sh", "-c", loop])),
+        Sensors(0, 0, tmp_path),
+    )
+    try:
+        with subprocess.Popen([*pinned, "cat"], stdin=subprocess.PIPE) as engine:
+            poll(lambda: sensors.sample(Speeds(threads=1), engine.pid).pace.percent <= 80, 100)
+    finally:
+        os.kill(rival, 15)
