@@ -2,6 +2,7 @@
 #include "attention.h"
 
 enum { SERIAL_WORK = 1 << 17 }; /* multiplications that are not worth waking other threads for */
+enum { QUERIES_MIN = 4 };       /* of a task that is divided for idle threads: each reads the same keys and values */
 
 /* Queries of one segment and KV head, numbered through the batch's active rows, over some partitions. Few queries get a
  * task for each partition, so that decode uses all threads even with one KV head; the last to finish merges them. */
@@ -190,6 +191,7 @@ static void attend_task(void *data, size_t index)
 }
 
 typedef struct {
+    int64_t queries; /* of a task, at most */
     int64_t tasks, floats, work;
 } Totals;
 
@@ -227,8 +229,8 @@ static void add_tasks(const Attention *job, Task task, RowRange rows, float *par
     const int64_t group = group_size(job), step = query_step(job, &task), split = task.segment->count * group <= QUERIES_MAX;
     const int64_t first = active_before(job, own.first) * group + (task.pruned ? task.pruned->head % group : 0);
     const int64_t stop = active_before(job, own.stop) * group;
-    for (task.query = first; task.query < stop; task.query += QUERIES_MAX * step) {
-        task.count = fewer(tasks_of(stop - task.query, step), QUERIES_MAX);
+    for (task.query = first; task.query < stop; task.query += sum->queries * step) {
+        task.count = fewer(tasks_of(stop - task.query, step), sum->queries);
         if (!is_needed(job, &task))
             continue;
         task.first = window_start(job, position_of(job, &task, 0)) / PARTITION;
@@ -244,9 +246,9 @@ static void add_tasks(const Attention *job, Task task, RowRange rows, float *par
 }
 
 /* Count the tasks, and write them if the job has room for them. */
-static Totals list_tasks(const Attention *job, float *partials)
+static Totals list_tasks(const Attention *job, int64_t queries, float *partials)
 {
-    Totals sum = {0};
+    Totals sum = {queries};
     for (Task task = {job->segments}; task.segment < job->segments + job->segment_count; task.row += task.segment++->count) {
         const RowRange pruned = coeld_pruned_rows(job, task.segment, task.row);
         sum.work += task.segment->count * (task.segment->position + task.segment->count) * job->count * job->q_width;
@@ -269,12 +271,16 @@ int coeld_attend_queries(Attention *job)
 {
     if (job->outputs_only || !has_all_queries(job))
         memset(job->y, 0, (size_t)(job->count * job->rows * job->q_width) * sizeof *job->y);
-    const Totals sum = list_tasks(job, NULL);
+    Totals sum = list_tasks(job, QUERIES_MAX, NULL);
+    if (sum.work >= SERIAL_WORK && 0 < sum.tasks && sum.tasks < job->team->threads) {
+        const int64_t queries = fewer(job->rows * group_size(job), QUERIES_MAX), pieces = tasks_of(job->team->threads, sum.tasks);
+        sum = list_tasks(job, tasks_of(queries, pieces * QUERIES_MIN) * QUERIES_MIN, NULL);
+    }
     float *partials = scratch_new((size_t)sum.floats * 4 + (size_t)sum.tasks * sizeof(Task));
     if (partials == NULL)
         return 0;
     job->tasks = (Task *)(partials + sum.floats);
-    list_tasks(job, partials);
+    list_tasks(job, sum.queries, partials);
     if (sum.work >= SERIAL_WORK)
         job->team->share(job->team, attend_task, (size_t)sum.tasks, job);
     else

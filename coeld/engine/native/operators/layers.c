@@ -157,7 +157,7 @@ static void route_one(const Processor *with, const Router *router, const float *
     for (int64_t e = 0; e < experts; e++)
         scores[e] = router->sigmoid ? -logits[e] : logits[e] - top;
     with->exponentials(scores, experts);
-    for (int64_t e = 0; e < experts; e++)
+    for (int64_t e = 0; !among && !router->sigmoid && e < experts; e++)
         sum += scores[e];
     for (int64_t e = 0; e < experts; e++) {
         scores[e] = router->sigmoid ? 1 / (1 + scores[e]) : among ? scores[e] : scores[e] / sum;
@@ -169,10 +169,11 @@ static void route_one(const Processor *with, const Router *router, const float *
     find_largest(order, experts, router->chosen, best);
     for (int64_t i = 0; i < router->chosen; i++)
         sum += gates[best[i]] = scores[best[i]] > 1e-30f ? scores[best[i]] : 1e-30f;
-    for (int64_t e = 0; e < experts; e++)
-        gates[e] = (router->renormalise ? gates[e] / sum : gates[e]) * router->scale;
-    for (int64_t e = 0; router->scales != NULL && e < experts; e++)
-        gates[e] *= router->scales[e];
+    for (const int64_t *e = best; e < best + router->chosen; e++) {
+        gates[*e] = (router->renormalise ? gates[*e] / sum : gates[*e]) * router->scale;
+        if (router->scales != NULL)
+            gates[*e] *= router->scales[*e];
+    }
 }
 
 static float shared_gate(const Processor *with, const float *score, const float *x, int64_t n)
