@@ -1,10 +1,11 @@
 """What it costs Granite's decode that one device slows down, once the swarm has followed.
 
     pair    two daemons on a core each, in real time, with other programs on the second core
+    wifi    the same on the lab's Wi-Fi (root), where each answers alone
     four    a group of four in the lab (root), in which one core falls to a third of its speed
 
-Both are compared with the same swarm while that device is paused. Each speed is the median of three
-answers. Nothing else may run on the host.
+Groups are compared with the same swarm while that device is paused. Each speed is the median of
+three answers. Nothing else may run on the host.
 """
 
 import argparse
@@ -18,12 +19,14 @@ from pathlib import Path
 from statistics import median
 
 from lab.daemons import driver
-from lab.daemons.busy import pinned_pair
+from lab.daemons.busy import PinnedDevice, pinned_pair
 from lab.daemons.group import Chat
-from lab.daemons.lab_swarm import swarm_in_lab, wait_quiet
+from lab.daemons.lab_swarm import LabDevice, swarm_in_lab, wait_quiet
 from lab.network import Machine, missing
 
-TOKENS = 48
+TOKENS = 32
+LAB_SPEED = 0.3
+"""Faster cores would not gain from a fourth rank."""
 
 
 def decode(asked: driver.Device, what: str = "", answers: int = 3) -> float:
@@ -38,11 +41,9 @@ def decode(asked: driver.Device, what: str = "", answers: int = 3) -> float:
 
 
 def paused(devices: Sequence[driver.Device]) -> None:
-    for route in "/pause", "/resume":
-        devices[-1].request("POST", route, {})
-        driver.wait_quiet(devices, 3)
-        if route == "/pause":
-            decode(devices[0], "the last device is paused")
+    devices[-1].request("POST", "/pause", {})
+    driver.wait_quiet(devices, 3)
+    decode(devices[0], "the last device is paused")
 
 
 def follow(asked: driver.Device, is_slow: bool) -> None:
@@ -72,19 +73,39 @@ def pair(folder: Path) -> None:
         paused(devices)
 
 
+class PinnedLabDevice(PinnedDevice, LabDevice):
+    """Runs in a lab without dilation."""
+
+
+def wifi(folder: Path) -> None:
+    options = {"key": driver.new_key(), "kind": PinnedLabDevice}
+    with swarm_in_lab(folder, [2500] * 2, "wifi", driver.GRANITE, **options) as (idle, busy):
+        driver.wait_quiet([idle, busy])
+        if len(idle.wait()["node"]["routes"]["answering_alone"]) != 2:
+            raise driver.Failed("the devices do not answer alone")
+        with busy.busy(2):
+            follow(idle, True)
+            decode(idle, "Wi-Fi, 2 other programs, asking the idle device")
+            decode(busy, "Wi-Fi, 2 other programs, asking the busy device")
+
+
 def four(folder: Path) -> None:
-    options = {"machines": [Machine()] * 4, "key": driver.new_key(), "swarm": {"spans": False}}
+    options = {
+        "machines": [Machine(LAB_SPEED)] * 4,
+        "key": driver.new_key(),
+        "swarm": {"spans": False},
+    }
     with swarm_in_lab(folder, [1000] * 4, model=driver.GRANITE, **options) as devices:
         wait_quiet(devices)
-        decode(devices[0], "four equal cores", 6)
-        devices[0].lab.clock.equip(3, Machine(1 / 3))
+        decode(devices[0], "four equal cores")
+        devices[0].lab.clock.equip(3, Machine(LAB_SPEED / 3))
         follow(devices[0], True)
         decode(devices[0], "one core has a third of its speed")
         paused(devices)
 
 
 def main() -> None:
-    scenes = {"pair": pair, "four": four}
+    scenes = {"pair": pair, "wifi": wifi, "four": four}
     parser = argparse.ArgumentParser(
         prog="benchmarks/run busy",
         description=__doc__,
@@ -92,7 +113,7 @@ def main() -> None:
     )
     parser.add_argument("--scenes", nargs="+", choices=scenes, default=[*scenes])
     arguments = parser.parse_args()
-    if "four" in arguments.scenes and (reason := missing()):
+    if arguments.scenes != ["pair"] and (reason := missing()):
         parser.error(reason)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that daemons are stopped
     driver.install(driver.GRANITE)

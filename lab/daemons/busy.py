@@ -1,7 +1,6 @@
 """Runs two daemons on a CPU each, and other programs beside one of them."""
 
 import os
-import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -22,9 +21,7 @@ class PinnedDevice(driver.Device):
         with ExitStack() as stack:
             for _ in range(programs):
                 loop = self.pinned("sh", "-c", "while :; do :; done")
-                stack.callback(
-                    stack.enter_context(subprocess.Popen(loop, start_new_session=True)).kill
-                )
+                stack.callback(stack.enter_context(self.spawn(loop)).kill)
             yield
 
 

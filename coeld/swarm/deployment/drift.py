@@ -5,7 +5,7 @@ from typing import Final
 
 from coeld.swarm.deployment.fleet import Fleet, fleet_of
 from coeld.swarm.deployment.planner import plan, price_ns
-from coeld.swarm.deployment.slow_holders import left_out
+from coeld.swarm.deployment.slow_holders import changed_works, left_out
 from coeld.swarm.deployment.triggers import DRIFT_GAIN_PERCENT, DRIFT_S, GRACE_S
 from coeld.swarm.snapshot import Offer, Swarm
 from coeld.wire.layout import Layout, ranks, stages
@@ -13,6 +13,8 @@ from coeld.wire.layout import Layout, ranks, stages
 NEVER: Final = float("inf")
 SEARCH_INTERVAL_S: Final = 10.0
 """While measurements change, a better layout is searched for at most this often."""
+SLOWED_GAIN_PERCENT: Final = 10
+"""This replaces DRIFT_GAIN_PERCENT after a holder's lasting slowdown, which is no noise."""
 
 
 class DriftDetector:
@@ -52,7 +54,11 @@ def _delay_s(swarm: Swarm, fleet: Fleet, layout: Layout) -> float | None:
     present_ns = price_ns(fleet, layout)
     if fleet.devices.keys() >= layout.devices and (slow := left_out(swarm, layout)):
         present_ns = min(present_ns, price_ns(fleet, layout, slow))
-    much_cheaper = best.price_ns < present_ns * (100 - DRIFT_GAIN_PERCENT) // 100
+    is_slowed = any(
+        fleet.devices[n].pace.lasting for n in layout.holders & {*changed_works(swarm, layout)}
+    )
+    gain_percent = SLOWED_GAIN_PERCENT if is_slowed else DRIFT_GAIN_PERCENT
+    much_cheaper = best.price_ns < present_ns * (100 - gain_percent) // 100
     restores_weights = _is_degraded(layout) and not _is_degraded(best)
     if not (much_cheaper or restores_weights):
         return None
