@@ -21,6 +21,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
+from operator import truediv
 from pathlib import Path
 from statistics import mean, median
 
@@ -33,9 +34,10 @@ from benchmarks.distributed.swarm import (
     request_for,
     swarm,
 )
-from coeld.engine.bench.measure import open_local
+from coeld.engine.bench.measure import TokenCollector, finish, open_local
 from coeld.engine.open_model import OpenModel
 from coeld.engine.pruning.pruner import Pruner
+from coeld.engine.request import Request
 from coeld.store.store import Store, default_store
 from lab.daemons import driver
 from lab.daemons.lab_swarm import group_size
@@ -110,6 +112,26 @@ def speed(arguments: argparse.Namespace, devices: int) -> dict[str, list[float]]
     return found
 
 
+def traffic(arguments: argparse.Namespace) -> None:
+    """Print what two ranks in this process exchange on a slow link, over exact mode."""
+
+    def sent(prompt: list[int], budget: float) -> tuple[float, float]:
+        pruner.apply(request := Request("r", prompt, 1, TokenCollector(), kl_budget=budget))
+        finish(model, request)
+        usage = request.stats.prefill_usage
+        return request.stats.token_rows, usage.sent_bytes + usage.received_bytes
+
+    print("| tokens | `kl_budget` | token rows | bytes |\n|---|---|---|---|")
+    with shared_out(STORE, "tensor", driver.GRANITE, 2) as model:
+        pruner, text = pruner_of(model), arguments.text.read_text()
+        for tokens in arguments.traffic:
+            prompt = model.text.encode(text[: 10 * tokens])[:tokens]
+            exact = sent(prompt, 0)
+            for budget in arguments.budgets:
+                rows, size = map(truediv, sent(prompt, budget), exact)
+                print(f"| {len(prompt):,} | {budget:g} | × {rows:.3f} | × {size:.3f} |", flush=True)
+
+
 def kept(path: Path, measure: Callable[[], dict[str, list[float]]]) -> dict[str, list[float]]:
     if not path.exists():
         path.write_text(json.dumps(measure()))
@@ -171,12 +193,18 @@ def main() -> int:
     parser.add_argument("--count", type=int, choices=(1, 2, 3), default=3, help="prompts per kind")
     parser.add_argument("--folder", type=Path, help="default: a temporary one")
     parser.add_argument("--svg", type=Path, help="plot speed against KL; needs matplotlib")
+    parser.add_argument(
+        "--traffic", type=int, nargs="+", metavar="TOKENS", help="only count rows and bytes"
+    )
     arguments = parser.parse_args()
+    driver.install(driver.GRANITE)
+    if arguments.traffic:
+        traffic(arguments)
+        return 0
     if reason := missing():
         print(f"{reason}.", file=sys.stderr)
         return 2
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
-    driver.install(driver.GRANITE)
     with tempfile.TemporaryDirectory() as folder:
         arguments.folder = arguments.folder or Path(folder)
         arguments.folder.mkdir(exist_ok=True)

@@ -5,7 +5,8 @@ From 16 tokens on, three or more ranks reduce-scatter and all-gather instead: tw
 2 / ranks of the bytes. Sums are fixed-point, so no bit depends on which rank computes what.
 
 A prompt's sums travel in pieces while the next are computed. From 64 tokens on, each rank routes
-only its share of the tokens, and an all-gather brings the choices to all.
+only its share of the tokens, and an all-gather brings the choices to all. With a KL budget on a
+slow link, every rank computes a small router itself.
 
 Each expert's or shard's output is rounded to steps of 2**-11 of the residual stream's mean
 magnitude, on a single device too. Integers add up alike in any order, and a rank sends one vector

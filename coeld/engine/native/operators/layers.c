@@ -5,6 +5,7 @@
 #include "tiles.h"
 
 enum { ROUTED_APART_MIN = 64 }; /* rows whose routing takes longer than an all-gather */
+enum { SLOW_LINK_CHOICE = 1 << 14 }; /* multiply-adds that take as long as sending one choice at 100 Mbit/s */
 
 /* ---- a matrix ---------------------------------------------------------------------------- */
 
@@ -250,6 +251,7 @@ int coeld_route(const Team *team, const Router *router, const Stream *stream, co
     }
     Group *group = stream->pass->group;
     const int connected = group != NULL && group->members[(group->me + 1) % group->count].wire >= 0;
-    return connected && rows >= ROUTED_APART_MIN ? route_apart(team, router, stream, group, gates->routed)
-                                                 : route_rows(team, router, stream, 0, rows, gates->routed);
+    const int pays = rows >= ROUTED_APART_MIN && (!stream->pass->tight || router->experts * k >= router->chosen * SLOW_LINK_CHOICE);
+    return connected && pays ? route_apart(team, router, stream, group, gates->routed)
+                             : route_rows(team, router, stream, 0, rows, gates->routed);
 }
