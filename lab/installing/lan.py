@@ -4,7 +4,6 @@ The switch is a bridge inside the laptop, and has no way out. What the boards wo
 apt and pip is put on their disks beforehand.
 """
 
-import json
 import os
 import re
 import shutil
@@ -15,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from lab.daemons.driver import request
 from lab.installing.machine import ROOT, Machine, debian, download_wheels, until
 
 USER = "anna"
@@ -64,8 +64,7 @@ class Computer(Machine):
         return said.removesuffix("finished").strip()
 
     def status(self) -> dict[str, Any]:
-        curl = "curl", "-sS", "--unix-socket", "/run/coeld/coeld.sock", "http://localhost/status"
-        return json.loads(self.run(*curl))
+        return request(Path(f"/proc/{self._pid}/root/run/coeld/coeld.sock"), "GET", "/status")
 
     def bring_up(self, adapter: str) -> None:
         self.run("ip", "address", "add", f"{self.address}/24", "dev", adapter)
