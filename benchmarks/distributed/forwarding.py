@@ -1,7 +1,9 @@
 """What it gains that a request runs on the member that finishes it first.
 
 Every device has room for the whole model. The scenes `idle` and `wifi` share four equal devices.
-`lan` has two, of which one is four times slower. A speed is an answer's tokens over the time that
+`lan` has two, of which one is four times slower. `embeddings` has three.
+
+A speed is an answer's tokens over the time that
 its client waits, on the devices' clock.
 """
 
@@ -27,6 +29,7 @@ from lab.network import Machine, missing
 
 TOPICS = "the sea", "a mountain", "an old town", "a long winter"
 DOCUMENT_CHARS = 1500
+ENCODER, TEXTS, TEXT_CHARS = "all-minilm-l6-v2", 60, 600
 IDLE_S = 20.0
 PAUSE_S = 7.0
 """After this long, no connection of an earlier request is left, as between a person's turns."""
@@ -160,9 +163,41 @@ def slow_entry(model: Manifest, devices: list[LabDevice], tokens: int, repeats: 
     account("asking the slow one", slow)
 
 
+def embeddings(speed: float, repeats: int) -> None:
+    """Send a collection to one of three devices, with the other two paused and not by turns."""
+    driver.install(ENCODER)
+    prose, machines = TEXT.read_text(), [Machine(speed)] * 3
+    texts = [prose[at : at + TEXT_CHARS] for at in range(TEXTS)]
+
+    def took_s(route: str, inputs: list) -> float:
+        for other in others:
+            other.request("POST", route, {})
+        asked.wait(
+            lambda s: sum(m["sparing"] for m in s["node"]["members"]) == 2 * (route == "/pause")
+        )
+        wait_quiet(devices)
+        began_s, bodies = asked.now(), ({"model": ENCODER, "input": each} for each in inputs)
+        with ThreadPoolExecutor(len(inputs)) as pool:
+            for code, answer in pool.map(partial(asked.request, "POST", "/api/embed"), bodies):
+                if code != 200:
+                    raise driver.Failed(f"an embedding failed: {answer}")
+        return asked.now() - began_s
+
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        swarm_in_lab(Path(folder), [600] * 3, machines=machines, key=driver.new_key()) as devices,
+    ):
+        asked, *others = devices
+        wait_quiet(devices)
+        took_s("/resume", texts[:30])
+        for what, inputs in ("a request each", texts), ("one request", [texts]):
+            gains = [took_s("/pause", inputs) / took_s("/resume", inputs) for _ in range(repeats)]
+            row(f"{TEXTS} embeddings, {what}: three devices over one", gains)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="benchmarks/run forwarding", description=__doc__)
-    scenes = ["idle", "wifi", "lan"]
+    scenes = ["idle", "wifi", "lan", "embeddings"]
     parser.add_argument("--scenes", nargs="+", choices=scenes, default=scenes)
     parser.add_argument("--model", default=driver.GRANITE)
     parser.add_argument("--speed", type=float, default=1.0, help="of a device, in host cores")
@@ -186,6 +221,8 @@ def main() -> int:
     if "lan" in arguments.scenes:
         with swarm(model, "lan", [speed, speed / 4], arguments.dilation) as devices:
             slow_entry(model, devices, arguments.tokens, arguments.repeats)
+    if "embeddings" in arguments.scenes:
+        embeddings(speed, arguments.repeats)
     return 0
 
 
