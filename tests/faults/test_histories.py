@@ -8,10 +8,11 @@ import pytest
 from lab.daemons.agents import ROOT
 from tests.harness.histories.model import generate, parse
 from tests.harness.histories.runner import HistoryFailed, run
-from tests.harness.releases import source_of
+from tests.harness.releases import PREVIOUS, source_of
 
 pytestmark = pytest.mark.swarm
-PREVIOUS = "cb53671a"
+FAULTY = "cb53671a"
+"""This release has the KNOWN_FAULTS."""
 PAIR = "start a; start b; join b a"
 SHORT = """
     start a; start b; alias a x p1; alias b x p2; alias_rm b x; alias b y p3; join b a
@@ -32,18 +33,13 @@ FORWARDING = f"""
     ask_during a power_cut b; ask_during c stop a; start a; start b; ask_during b upgrade b
     ask_during a remove a c; ask_during a remove a b
 """
-FAULTS_OF_PREVIOUS = {
+KNOWN_FAULTS = {
     "accepts the revoked key k1": f"{PAIR}; key_add b k1 owner; remove a b",
     "weight files of tiny": "start a; damage a tiny missing; scrub a",
     "accepts the revoked key k2": f"{PAIR}; key_add a k2 ask; broken_upgrade a; key_remove a k2"
     "; rollback a",
     "alias x as gone": "start a; start b; alias a x p1; alias b x p2; alias_rm b x; join b a",
 }
-
-
-@pytest.fixture(scope="module")
-def previous() -> Path:
-    return source_of(PREVIOUS)
 
 
 def test_a_short_history(tmp_path: Path) -> None:
@@ -71,12 +67,12 @@ def test_a_local_owner_key_ends_when_its_device_returns(tmp_path: Path, absence:
 
 
 @pytest.mark.slow
-def test_a_rollback_to_the_previous_release_and_an_upgrade(tmp_path: Path, previous: Path) -> None:
-    run(parse(ACROSS_RELEASES), tmp_path, [previous, ROOT])
+def test_a_rollback_to_the_previous_release_and_an_upgrade(tmp_path: Path) -> None:
+    run(parse(ACROSS_RELEASES), tmp_path, [source_of(PREVIOUS), ROOT])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("finding", FAULTS_OF_PREVIOUS)
-def test_the_checks_find_the_known_faults(tmp_path: Path, previous: Path, finding: str) -> None:
+@pytest.mark.parametrize("finding", KNOWN_FAULTS)
+def test_the_checks_find_the_known_faults(tmp_path: Path, finding: str) -> None:
     with pytest.raises(HistoryFailed, match=finding):
-        run(parse(FAULTS_OF_PREVIOUS[finding]), tmp_path, [previous])
+        run(parse(KNOWN_FAULTS[finding]), tmp_path, [source_of(FAULTY)])

@@ -20,10 +20,10 @@ from lab.daemons.agents import ROOT, serving
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import write_hybrid
 from tests.fakes.agents import Device
-from tests.harness.releases import source_of
+from tests.harness.releases import PREVIOUS, source_of
 
 BEFORE = "afa80b9"
-"""The release before. Whoever begins the next one sets this to the last."""
+"""This early release cannot name a peer of another version."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.swarm]
 UP = (sys.executable, "-m", "coeld", "up", "--config")
@@ -31,16 +31,8 @@ ASKED = {"prompt": "One two three", "temperature": 0, "max_tokens": 24}
 
 
 @pytest.fixture(scope="module")
-def before(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder in which the release before is installed."""
-    archive = subprocess.run(["git", "archive", BEFORE], cwd=ROOT, capture_output=True)
-    if archive.returncode:
-        pytest.skip(f"this clone has no {BEFORE}: git fetch --unshallow")
-    tree, installed = tmp_path_factory.mktemp("tree"), tmp_path_factory.mktemp("before")
-    subprocess.run(["tar", "x", "-C", tree], input=archive.stdout, check=True)
-    pip = sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target"
-    subprocess.run([*pip, str(installed), str(tree)], check=True)
-    return installed
+def before() -> Path:
+    return source_of(BEFORE)
 
 
 @pytest.fixture
@@ -107,7 +99,7 @@ def raised(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_a_split_swarm_blames_its_versions_and_not_its_memory(
     majority: str, raised: Path, tmp_path: Path, capsys
 ) -> None:
-    store, folders = Store(tmp_path / "store"), {"old": source_of("d1d38b56"), "new": raised}
+    store, folders = Store(tmp_path / "store"), {"old": source_of(PREVIOUS), "new": raised}
     source = write_hybrid(tmp_path / "m", "qwen3_5")
     size = import_file(store, source, "tiny", precision=Precision(32, 32)).weights_bytes
     memory = {"budget_mb": math.ceil(0.36 * size / 1e6), "offload": False, "narrow": False}

@@ -8,6 +8,9 @@ import pytest
 
 from lab.daemons.agents import ROOT
 
+PREVIOUS = "d1d38b56"
+"""This is the last release, 0.2.0."""
+
 
 def source_of(commit: str) -> Path:
     """Returns the source of a commit with its kernels, which are built once."""
