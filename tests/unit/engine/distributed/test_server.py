@@ -244,15 +244,15 @@ def test_no_thread_for_a_caller_and_the_server_serves_on(server, pool, monkeypat
 
 
 def test_closing_the_server_ends_its_threads() -> None:
-    before = threading.active_count()
+    before = {*threading.enumerate()}
     server = PeerServer("127.0.0.1", 0)
     server.serve(introduction(SERVER), HIDDEN, Multiplying)
     sockets = [greeted(server) for _ in range(5)]
     server.close()
     deadline = time.monotonic() + 20
-    while threading.active_count() > before and time.monotonic() < deadline:
+    while {*threading.enumerate()} - before and time.monotonic() < deadline:
         threading.Event().wait(0.01)
-    assert threading.active_count() == before
+    assert {*threading.enumerate()} <= before
     for sock in sockets:
         sock.close()
 
