@@ -40,6 +40,7 @@ VOCABULARY = (
     "routes",
     "events",
     "records",
+    "rollout",
     "copying",
     "facts",
     "kv_bits",

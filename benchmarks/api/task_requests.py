@@ -41,7 +41,7 @@ AGENT_TOOLS = {
 }
 AGENT_FILES = (
     "coeld/host/cgroups.py",
-    "coeld/host/topology.py",
+    "coeld/host/cpu/topology.py",
     "coeld/engine/vision/tilings.py",
     "coeld/engine/vision/decoding.py",
 )

@@ -29,7 +29,7 @@ from lab.network import Machine, missing
 
 TOPICS = "the sea", "a mountain", "an old town", "a long winter"
 DOCUMENT_CHARS = 1500
-ENCODER, TEXTS, TEXT_CHARS = "all-minilm-l6-v2", 60, 600
+ENCODER, TEXTS, TEXT_CHARS = "all-minilm-l6-v2", 120, 800
 IDLE_S = 20.0
 PAUSE_S = 7.0
 """After this long, no connection of an earlier request is left, as between a person's turns."""
@@ -169,7 +169,7 @@ def embeddings(speed: float, repeats: int) -> None:
     prose, machines = TEXT.read_text(), [Machine(speed)] * 3
     texts = [prose[at : at + TEXT_CHARS] for at in range(TEXTS)]
 
-    def took_s(route: str, inputs: list) -> float:
+    def took_s(route: str, inputs: list[str]) -> float:
         for other in others:
             other.request("POST", route, {})
         asked.wait(
@@ -190,9 +190,8 @@ def embeddings(speed: float, repeats: int) -> None:
         asked, *others = devices
         wait_quiet(devices)
         took_s("/resume", texts[:30])
-        for what, inputs in ("a request each", texts), ("one request", [texts]):
-            gains = [took_s("/pause", inputs) / took_s("/resume", inputs) for _ in range(repeats)]
-            row(f"{TEXTS} embeddings, {what}: three devices over one", gains)
+        gains = [took_s("/pause", texts) / took_s("/resume", texts) for _ in range(repeats)]
+        row(f"{TEXTS} requests for embeddings: three devices over one", gains)
 
 
 def main() -> int:

@@ -12,8 +12,8 @@ from typing import Final, assert_never
 
 from msgspec import structs
 
+from coeld.agent.answer_tally import AnswerTally
 from coeld.agent.engine_requests import PendingRequests, SendCommand, new_id, unexpected
-from coeld.agent.forwarding.tally import AnswerTally
 from coeld.errors import EngineGone, ModelError, NoModel, Starting, Updating
 from coeld.ids import Lot, ModelHash, NodeId
 from coeld.sizing.facts import ModelDemand

@@ -18,8 +18,8 @@ from typing import Final, NamedTuple
 import psutil
 
 from coeld.host.battery import read_battery, spares
-from coeld.host.clock import Heat, HeatSensor
-from coeld.host.contention import ContentionSensor
+from coeld.host.cpu.clock import Heat, HeatSensor
+from coeld.host.cpu.contention import ContentionSensor
 from coeld.host.disk import blocked_for_service
 from coeld.host.gpu import GpuSensor
 from coeld.host.memory import RESERVE_BYTES, anonymous_bytes, default_budget_bytes, read_memory

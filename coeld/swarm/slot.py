@@ -10,7 +10,7 @@ from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand, NodeConfig
 from coeld.sizing.lot_sets import from_bytes, to_bytes
 from coeld.swarm.deployment.auction import Auction, Round
-from coeld.swarm.deployment.slow_holders import changed_works
+from coeld.swarm.deployment.slow_holders import changed_works, left_out
 from coeld.swarm.events import (
     Answered,
     Drained,
@@ -71,7 +71,7 @@ class Placement:
 
     def __init__(self, demand: ModelDemand, auction: Auction) -> None:
         self.demand, self.auction = demand, auction
-        self.switchover, self.holdings = Switchover(), Holdings(demand)
+        self.switchover, self.holdings = Switchover(left_out), Holdings(demand)
         self.table = RouteTable(demand.model, None)
         self.table_at = -NEVER
         self.decode_meter = DecodeMeter()

@@ -11,9 +11,9 @@ from typing import Final
 
 from coeld.host.adapters import RX_USECS_UNITS, Adapter
 from coeld.host.child import without_secrets
+from coeld.host.cpu.topology import CPU, offline_cpus
 from coeld.host.retransmission import can_resend_early
 from coeld.host.small_files import ROOT, matching, text
-from coeld.host.topology import CPU, offline_cpus
 from coeld.wire.status import Check, DaemonStatus
 
 BANKLOW: Final = {"brcm,bcm2712": "1", "brcm,bcm2711": "3"}

@@ -8,7 +8,8 @@ import runpy
 import sys
 from pathlib import Path
 
-from coeld.host import clock, sensors
+from coeld.host import sensors
+from coeld.host.cpu import clock
 
 
 class PiSensors:

@@ -22,7 +22,7 @@ RESTRICTED = (
 )
 START_S = 120.0
 LIMIT_BYTES = 800_000_000
-PRINT_THREADS = "from coeld.host import topology; print(topology.thread_plans()[-1].threads)"
+PRINT_THREADS = "from coeld.host.cpu import topology; print(topology.thread_plans()[-1].threads)"
 QUESTION = "--raw", "--temperature=0", "--max-tokens=8", f"--wait={START_S}", "hello"
 
 

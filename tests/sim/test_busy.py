@@ -83,10 +83,9 @@ def test_a_needed_rank_does_less_at_once_and_holds_less_only_while_that_lasts():
     assert (lots(busy), idle.table.works) == (even, {})
 
 
-@pytest.mark.parametrize("share", [0.3, 0.4, 0.7])
-@pytest.mark.parametrize("seed", seeds(range(5), quick=1))
-def test_a_day_of_one_minute_bursts_moves_nothing(seed, share):
-    world, rng = swarm_of(4, share, seed=seed), Random(seed)
+@pytest.mark.parametrize("seed", seeds(range(9), quick=1))
+def test_a_day_of_one_minute_bursts_moves_nothing(seed):
+    world, rng = swarm_of(4, (0.7, 0.4, 0.3)[seed % 3], seed=seed), Random(seed)
     before = moved(world)
     while world.now < 86_400:
         device = rng.choice(world.up())

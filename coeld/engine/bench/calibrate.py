@@ -34,7 +34,7 @@ from coeld.engine.native import check_preference, library, use
 from coeld.engine.native.sessions import OnnxRuntimeError
 from coeld.errors import FrameError, ModelError
 from coeld.host.cgroups import cpu_cores
-from coeld.host.clock import allowed_mhz
+from coeld.host.cpu.clock import allowed_mhz
 from coeld.host.heap import give_memory_back
 from coeld.host.memory import read_memory
 from coeld.host.small_files import read_cached, write_cached

@@ -18,8 +18,8 @@ from coeld.engine.bench.calibrate import machine_is_quiet, processor
 from coeld.engine.bench.timing import MAKERS
 from coeld.engine.model.threads import use_threads
 from coeld.host.child import environment
+from coeld.host.cpu.topology import ThreadPlan, plan_for, thread_plans
 from coeld.host.small_files import ROOT, read_cached, write_cached
-from coeld.host.topology import ThreadPlan, plan_for, thread_plans
 from coeld.wire.ipc.kernels import ROWS
 
 GAIN: Final = 1.05

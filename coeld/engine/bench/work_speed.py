@@ -2,7 +2,7 @@
 
 That finds a slow processor whatever the cause: a hidden clock limit, a hypervisor, or cpulimit. The
 timed loops wait for no peer or disk, and do not depend on the context. Samples in which threads
-waited for a CPU are dropped, because only coeld.host.contention can tell whose load that was.
+waited for a CPU are dropped, because only coeld.host.cpu.contention can tell whose load it was.
 """
 
 import math
@@ -15,7 +15,7 @@ from functools import lru_cache
 from statistics import median
 from typing import Final
 
-from coeld.host.contention import RunnableTime, runnable_time
+from coeld.host.cpu.contention import RunnableTime, runnable_time
 
 SAMPLE_NS: Final = 250_000_000
 SAMPLES: Final = 3

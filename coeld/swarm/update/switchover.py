@@ -9,12 +9,11 @@ A device that is gone, paused or still loading after a restart is *absent*: its 
 in use until it serves its share again. So is one that only slows the others down.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import LotSet
-from coeld.swarm.deployment.slow_holders import left_out
 from coeld.swarm.snapshot import Swarm
 from coeld.swarm.update.grace import reserved_bytes
 from coeld.swarm.update.holdings import Wish
@@ -47,8 +46,7 @@ def failover(swarm: Swarm, layout: Layout) -> Failover:
             absent.add(node)
         elif paused:
             leaving.add(node)
-    slow = left_out(swarm, layout, absent | leaving)
-    return Failover(slow | absent, frozenset(leaving), slow)
+    return Failover(frozenset(absent), frozenset(leaving))
 
 
 def served(swarm: Swarm, layout: Layout, absent: frozenset[NodeId]) -> LotSet:
@@ -58,7 +56,11 @@ def served(swarm: Swarm, layout: Layout, absent: frozenset[NodeId]) -> LotSet:
 
 
 class Switchover:
-    def __init__(self) -> None:
+    def __init__(
+        self, left_out: Callable[[Swarm, Layout, frozenset[NodeId]], frozenset[NodeId]]
+    ) -> None:
+        """`left_out` names the holders that only slow a layout down, beside those it is given."""
+        self._left_out = left_out
         self.layout: Layout | None = None
         """This layout is in use."""
         self.next: Layout | None = None
@@ -119,7 +121,9 @@ class Switchover:
         )
 
     def _use(self, swarm: Swarm, layout: Layout) -> None:
-        self.layout, self.failover = layout, failover(swarm, layout)
+        absent, leaving, _ = failover(swarm, layout)
+        slow = self._left_out(swarm, layout, absent | leaving)
+        self.layout, self.failover = layout, Failover(absent | slow, leaving, slow)
         self.served = served(swarm, layout, self.failover.absent)
         self._was_complete |= self.served == swarm.demand.all_lots
         self._has_answered |= self._was_complete

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from coeld.agent.checks import machine
-from coeld.host.clock import allowed_mhz
+from coeld.host.cpu.clock import allowed_mhz
 from coeld.host.gpu import GpuSensor
 from coeld.host.sensors import RECENT_SAMPLES, Sensors, Speeds
 from coeld.ui.cli import main

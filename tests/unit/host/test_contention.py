@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from coeld.host.contention import ContentionSensor, runnable_time
+from coeld.host.cpu.contention import ContentionSensor, runnable_time
 from coeld.host.sensors import Sensors, Speeds
 from tests.faults.test_swarm import poll
 

@@ -21,7 +21,7 @@ from coeld.agent.checks import machine
 from coeld.host.address import local_addresses
 from coeld.host.battery import Battery, read_battery, spares
 from coeld.host.cgroups import cpu_cores, memory_limit
-from coeld.host.clock import HeatSensor, allowed_mhz
+from coeld.host.cpu.clock import HeatSensor, allowed_mhz
 from coeld.host.disk import read_mb_per_s
 from coeld.host.gpu import PACKAGES, GpuSensor, install_command
 from coeld.host.heap import resident_bytes

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from coeld.host.topology import thread_plans
+from coeld.host.cpu.topology import thread_plans
 from tests.fakes.cpus import CORE_I5_1235U, CORE_ULTRA_285H, PI_5, RK3588, RYZEN_5600, imitate
 
 

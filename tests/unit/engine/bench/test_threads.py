@@ -5,7 +5,7 @@ import os
 import pytest
 
 from coeld.engine.bench import threads
-from coeld.host.topology import ThreadPlan
+from coeld.host.cpu.topology import ThreadPlan
 from tests.fakes.cpus import imitate, per_cpu
 
 

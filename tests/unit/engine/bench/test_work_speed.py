@@ -3,7 +3,7 @@
 import pytest
 
 from coeld.engine.bench.work_speed import SAMPLE_NS, SAMPLES, VALID_S, WorkSpeed
-from coeld.host.contention import RunnableTime
+from coeld.host.cpu.contention import RunnableTime
 from lab.engines.span_devices import A, B, gathered
 
 

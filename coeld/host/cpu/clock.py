@@ -16,8 +16,8 @@ from os.path import basename, dirname
 from pathlib import Path
 from typing import Final
 
+from coeld.host.cpu.topology import CPU, little_cpus
 from coeld.host.small_files import ROOT, matching, number, text
-from coeld.host.topology import CPU, little_cpus
 from coeld.wire.status_host import TOO_HOT, UNDER_VOLTAGE
 
 PI_THROTTLED: Final = "sys/devices/platform/soc*/soc*:firmware/get_throttled"

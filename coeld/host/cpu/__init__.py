@@ -1,0 +1,1 @@
+"""Reads the processor's cores, clock and load."""
