@@ -5,6 +5,7 @@
  * Of each parallel loop only a sample of the tasks runs, so the results are meaningless. For each section between two
  * marks it prints the address of the task's function, or 0 outside of loops, and how many such sections it stands for. */
 #include "arm_model.h"
+#include "pool.h"
 #include "recurrent.h"
 #include "../allreduce/step.h"
 
@@ -59,6 +60,9 @@ static Stream stream = {&pass};
 
 /* In place of the thread pool. */
 Team coeld_team(const Processor *with) { return team; }
+int64_t coeld_now_ns(void) { return 0; }
+void coeld_pause_workers(void) {}
+void coeld_offer(IdleWork *work) {}
 
 /* All pages and shards share their memory. */
 static void make_pages(int64_t shard_bytes)
