@@ -1,5 +1,6 @@
 """Two real daemons continue, read and delete each other's responses."""
 
+import asyncio
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -8,6 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
+from coeld.agent.api.stored_responses import PATH, StoredResponses
 from coeld.trust import swarm_key
 from lab.daemons.agents import running, serving
 from lab.daemons.driver import free_ports, new_key
@@ -83,6 +85,15 @@ def test_a_key_reads_only_the_responses_of_members_that_accept_it(pair) -> None:
             replies = [client.post("/v1/responses", json=body)]
             replies += [client.request(how, f"/v1/responses/{ident}") for how in ("GET", "DELETE")]
         assert [reply.status_code for reply in replies] == codes
+
+
+def test_a_lone_device_gives_no_response_to_whoever_reaches_its_port_for_weights() -> None:
+    async def call() -> httpx.Response:
+        transport = httpx.ASGITransport(StoredResponses("a" * 16, list, None).for_devices)
+        async with httpx.AsyncClient(transport=transport, base_url="http://device") as client:
+            return await client.put(PATH, json={"sender": "b" * 16, "tenant": 0})
+
+    assert asyncio.run(call()).status_code == 403
 
 
 def test_a_continued_conversation_outlives_its_first_member(pair) -> None:

@@ -39,6 +39,7 @@ EXCERPT_BYTES_MAX: Final = 3 * STORED_BYTES_MAX
 class ExcerptQuery(Struct):
     """Names the ids that are wanted for the fields of an `Excerpt`."""
 
+    sender: NodeId
     tenant: int
     conversation: str = ""
     items: list[str] = []
@@ -64,7 +65,7 @@ class StoredResponses:
     async def _exchange(self, body: bytes, context: RequestContext) -> Responses:
         fields, fetched = json_object(body), Excerpt()
         previous, items = references(fields)
-        queries = defaultdict[str, ExcerptQuery](lambda: ExcerptQuery(context.tenant))
+        queries = defaultdict[str, ExcerptQuery](lambda: ExcerptQuery(self._me, context.tenant))
         if previous:
             queries[self._holder(previous)].conversation = previous
         for item in items:
@@ -76,7 +77,9 @@ class StoredResponses:
 
     async def _response(self, request: Request) -> Response:
         ident, context = request.path_params["id"], context_of(request)
-        query = ExcerptQuery(context.tenant, response=ident, delete=request.method == "DELETE")
+        query = ExcerptQuery(
+            self._me, context.tenant, response=ident, delete=request.method == "DELETE"
+        )
         peer = next((one for one in self._peers() if one.node == self._holder(ident)), None)
         found = await self._fetch(peer, query, context) if peer else self._excerpt(query)
         if found.response is None:
@@ -125,6 +128,8 @@ class StoredResponses:
             query = read(await body_of(request), ExcerptQuery)
         except (CoeldError, ClientDisconnect) as exc:
             return Response(status_code=503 if isinstance(exc, Unavailable) else 400)
+        if all(peer.node != query.sender for peer in self._peers()):
+            return Response(status_code=403)  # which also closes this route on a lone device
         may_read = not query.tenant or self._keys.has_tenant(query.tenant)
         return Response(msgspec.json.encode(self._excerpt(query) if may_read else Excerpt()))
 
