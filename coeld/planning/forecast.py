@@ -349,10 +349,8 @@ def _timed(plan: Forecast, layout: Layout, model: CostModel) -> Forecast:
 
     token_us = corrected_us(sum(account.cost))
     if percent != 100:
-        more_us, how = (
-            token_us - sum(account.cost) // 1000,
-            f"answers took {percent} % of the above",
-        )
+        more_us = token_us - sum(account.cost) // 1000
+        how = f"answers took {percent} % of the above"
         parts += (TimeRow(CORRECTION, more_us, how, "measured by the swarm"),)
     return replace(
         plan,

@@ -9,7 +9,7 @@ give the same effects.
 from random import Random
 
 from coeld.ids import NodeId
-from coeld.sizing.facts import FULL_PACE, NodeConfig
+from coeld.sizing.facts import FULL_PACE, NodeConfig, Pace
 from coeld.swarm.deployment.fleet import LAN
 from coeld.swarm.events import (
     Admission,
@@ -96,6 +96,8 @@ class Node:
             self.perception.membership.woke(now - self._due, now)
         if received:
             self.perception.receive(received.sender, received.message, now)
+            if (me := self.perception.me).pace != self._checked_pace(me.pace):
+                self.perception.advertise(updated(me, pace=FULL_PACE))
         else:
             self._absorb(event, now)
         if self.health:
@@ -190,6 +192,13 @@ class Node:
     def _is_unchanged(self, now: float) -> bool:
         """Return whether nothing has changed or become due since the last decision."""
         return now < self._decide_at and self._change_counts() == self._decided
+
+    def _checked_pace(self, pace: Pace) -> Pace:
+        """Members that are away count too: one that is cut off still computes."""
+        records = (each.record for each in self.perception.membership.members.values())
+        if pace != FULL_PACE and shares_cpus(self.perception.me, filter(None, records)):
+            return FULL_PACE
+        return pace
 
     def _decide(self, now: float) -> None:
         self._decided = self._change_counts()  # its own changes cause one more decision
@@ -296,10 +305,7 @@ class Node:
                 self.perception.membership.suspect(node, now)
             case ResourcesSampled(resources):
                 budget_bytes = self.squeeze.budget(resources, now)
-                if shares_cpus(me, self.perception.present()[1:]):
-                    self._pace, pace = PaceFilter(), FULL_PACE
-                else:
-                    pace = self._pace.update(resources.pace, now)
+                pace = self._checked_pace(self._pace.update(resources.pace, now))
                 record = updated(with_resources(me, resources, budget_bytes), pace=pace)
                 self.perception.advertise(record, urgent=pace != me.pace)
             case LinksMeasured(links):

@@ -115,6 +115,18 @@ def test_daemons_on_the_same_cpus_do_not_chase_each_other():
     assert {each.speed_percent for each in world.up()[1].node.status().members} == {100}
 
 
+def test_a_busy_daemon_shares_evenly_with_one_that_joins_on_its_cpus():
+    config = NodeConfig(cores=CoreShare(7, 25), cpu_mask=0b1111, spans=False)
+    world = world_of(0, granite(), [spec(granite(), 0.8)] * 2, config=config)
+    first, second = world.devices.values()
+    world.start(first)
+    live(world, first, THIRD, 100)
+    assert first.node.perception.me.pace.lasting
+    world.start(second)
+    settle(world)
+    assert lots(first) == lots(second)
+
+
 def test_replicas_prefer_the_idle_one_and_say_why():
     world = swarm_of(2, 1.3, WIFI)
     for idle, busy in world.up(), world.up()[::-1]:

@@ -119,7 +119,7 @@ class GossipFeed:
             disk_mb_per_s=record.disk_mb_per_s,
             gpu_name=record.gpu_name,
             gpu_memory_bytes=record.gpu_memory_bytes,
-            gpu_mb_per_s=record.gpu.mb_per_s if record.gpu else 0,
+            gpu_mb_per_s=record.pace.of(record.gpu.mb_per_s) if record.gpu else 0,
             probed=record.probed,
             links=[GossipedLink(link.node, link.rtt_us, link.mb_per_s) for link in record.links],
             installed=[model.name for model in record.installed],

@@ -54,9 +54,8 @@ def _delay_s(swarm: Swarm, fleet: Fleet, layout: Layout) -> float | None:
     present_ns = price_ns(fleet, layout)
     if fleet.devices.keys() >= layout.devices and (slow := left_out(swarm, layout)):
         present_ns = min(present_ns, price_ns(fleet, layout, slow))
-    is_slowed = any(
-        fleet.devices[n].pace.lasting for n in layout.holders & {*changed_works(swarm, layout)}
-    )
+    changed = layout.holders.intersection(changed_works(swarm, layout))
+    is_slowed = any(fleet.devices[node].pace.lasting for node in changed)
     gain_percent = SLOWED_GAIN_PERCENT if is_slowed else DRIFT_GAIN_PERCENT
     much_cheaper = best.price_ns < present_ns * (100 - gain_percent) // 100
     restores_weights = _is_degraded(layout) and not _is_degraded(best)

@@ -191,7 +191,7 @@ def test_a_group_goes_on_without_a_replica_that_is_dropped_in_mid_answer(device,
 
 
 def test_all_ranks_divide_their_work_anew_in_mid_answer(device, expected, monkeypatch) -> None:
-    asked, _slow = gathered([device(A), device(B)], works=[3, 3])
+    asked, _slow = gathered([device(A), device(B)], works=[900, 900])
     request, divide, shares = half_way(asked), Mesh.divide, []
 
     def recorded(mesh: Mesh, works) -> None:
@@ -202,7 +202,7 @@ def test_all_ranks_divide_their_work_anew_in_mid_answer(device, expected, monkey
     monkeypatch.setattr(Mesh, "divide", recorded)
     asked.follow(structs.replace(asked.model.board.table, works={B: 1}))
     asked.finish()
-    assert shares == [(0, [3, 1], True), (1, [3, 1], True)]
+    assert shares == [(0, [900, 1], True), (1, [900, 1], True)]
     assert (request.listener.tokens, asked.failed) == (expected, [])
     assert request.stats.computed_tokens == len(request.tokens) - 1
 
