@@ -37,7 +37,7 @@ ROUNDING_MIN: Final = 4
 ROUNDINGS: Final = np.r_[0, ROUNDING_MIN + 1 : ROUNDING_MAX + 1]
 MIXER_TIME: Final = 0.3
 ROW_TIME: Final = 0.6
-BIT_TIME: Final = 0.03
+BIT_TIME: Final = 0.07
 """A schedule serves all layouts, so it assumes these times for a token in a layer, where its
 experts take 1: for attention, for one all-reduce, and for one more bit per value in both."""
 PRICES: Final = np.geomspace(1e-6, 1, 400)

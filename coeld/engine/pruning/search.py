@@ -44,6 +44,9 @@ LAST_SHARE: Final = 1 / 32
 """Neither is this share at the end of a long prompt, whose question tends to be longer too."""
 BUDGETS: Final = 0.005, 0.01, 0.015, 0.02, 0.03, 0.04, 0.05, 0.07, 0.1, 0.15, 0.2
 """Each of these gets a schedule. A request's budget is rounded down to one of them."""
+SAMPLE_SHARE: Final = 0.7
+"""The worst short sample may lose this share of a budget, because long prompts lose more. With 0.9,
+Granite 3.1 1B exceeded its budget by a quarter on 12,000 tokens of prose."""
 PROMPT_TOKENS_MAX: Final = 512
 ANSWER_TOKENS: Final = 64
 CONTEXT_TOKENS_MIN: Final = 256
@@ -187,7 +190,7 @@ class ScheduleSearch:
                 divergences.append(divergence)
             planner.record(divergences)
         for budget in BUDGETS:
-            experts, *row_tables = planner.within(budget * (1 - TRANSFER_SHARE))
+            experts, *row_tables = planner.within(budget * SAMPLE_SHARE)
             self.schedules += (Schedule(budget, experts, None, *row_tables),)
 
     def _measure_attention(self, known: Schedules) -> Generator[Request, None, None]:
