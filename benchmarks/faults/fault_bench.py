@@ -28,7 +28,7 @@ CACHE_TOKENS = 2048
 LASTS_S = 10.0
 QUIET_S = 1.0
 WAIT_S_MAX = 120.0
-"""A device that was slow is avoided for a minute."""
+"""This outlasts any exclusion in the health table."""
 DEADLINE_S = EngineSettings().call_deadline_ms / 1000
 DISK_PASSES = 2
 """A standby on disk reads its weights for the replay, and again to keep them."""
@@ -153,6 +153,7 @@ class Bench:
         def rests(device: Member) -> bool:
             status = device.wait()
             node, is_ready = status["node"], status["verdict"]["state"] == "ready"
+            is_ready &= not (status["engine"]["stats"] or {}).get("without_copies")
             alive = (member for member in node["members"] if member["status"] == "alive")
             return (
                 all(member["claimed"] == member["serving"] for member in alive)

@@ -233,6 +233,7 @@ class Engine:
             stats.kv_bits = model.kv.formats[model.scheduler.kv_bits].bits
             stats.auto_kv_bits = model.kv.formats[model.demand.kv_bits].bits
             stats.protection = _protection(model)
+            stats.without_copies = model.copier.left_out
             stats.lots = len(model.experts.lots)
             stats.peers = _peer_calls(model.peers)
             stats.avoided = model.scheduler.router.avoided

@@ -26,7 +26,7 @@ from coeld.engine.memory.copies import resumable_pages
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.engine.memory.page import BlockTable, Prefix
 from coeld.engine.memory.page_format import PageFormat, ShardSet
-from coeld.errors import PeerError, PeerSlow
+from coeld.errors import Interrupted, PeerError, PeerSlow
 from coeld.ids import NodeId
 from coeld.wire.layout import shares
 from coeld.wire.routes import RouteTable
@@ -111,6 +111,12 @@ class Copier:
         self._watched: tuple[list[int], int] = [], 16
         self._surveys_left, self._survey_due = 0, False
         self._kv.on_sealed = self._sealed
+
+    @property
+    def left_out(self) -> list[NodeId]:
+        """Return the devices that get no copies until their next attempt."""
+        with self._lock:
+            return sorted(self._retry_at_s)
 
     def follow(self, table: RouteTable) -> None:
         placement = table.layout, table.upcoming, table.addresses, table.absent
@@ -305,7 +311,8 @@ class Copier:
         with self._lock:
             if peer := self._connections.pop(node, None):
                 peer.close()
-            pause_s = self._backoff_s.get(node, RETRY_S)
+            is_new_path = isinstance(error, Interrupted)
+            pause_s = 0.0 if is_new_path else self._backoff_s.get(node, RETRY_S)
             self._retry_at_s[node] = time.monotonic() + pause_s
             if isinstance(error, PeerSlow):
                 self._backoff_s[node] = min(2 * pause_s, RETRY_S_MAX)

@@ -98,6 +98,8 @@ class EngineStats(Struct, kw_only=True, tag_field="ev", tag="stats"):
     avoided: dict[NodeId, str] = {}
     """Routes leave these devices out for now, for these reasons."""
     steps: str = ""
+    without_copies: list[NodeId] = []
+    """Copying KV pages to these devices has failed, and will be tried again."""
     token_us: int = 0
     offload: OffloadStats | None = None
     all_reduce_wait: WaitStats | None = None
