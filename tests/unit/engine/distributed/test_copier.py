@@ -13,6 +13,7 @@ from coeld.engine.distributed.copier import Copier
 from coeld.engine.distributed.copy_session import CopyService
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.engine.request import Request
+from coeld.errors import Interrupted, PeerGone
 from coeld.store.store import Store
 from lab.engines.layouts import Span
 from lab.engines.span_devices import (
@@ -187,6 +188,23 @@ def test_a_device_that_returns_is_given_longer_than_one_that_leaves(device, exac
     assert {block.device for block in asked.scheduler.pipeline.route.stages[0]} != {A}
     asked.finish()
     assert exact(request)
+
+
+@pytest.mark.parametrize(("error", "still"), [(PeerGone, [B]), (Interrupted, [])])
+def test_copies_pause_after_a_failure_but_not_after_a_new_path(device, monkeypatch, error, still):
+    def fail(*_arguments):
+        raise error("for a test")
+
+    monkeypatch.setattr("coeld.engine.distributed.copier.RETRY_S", 1000)
+    asked, _standby = routed([device(A), device(B)], [Span(A, 0, LAYERS)])
+    with monkeypatch.context() as broken:
+        broken.setattr("coeld.engine.distributed.copier.RemoteCopies", fail)
+        turn(asked, PROMPT, 2)
+        assert copied(asked)
+    assert asked.model.copier.left_out == [B]
+    coverage(asked)  # this counts first, and then copies
+    assert coverage(asked).protected_tokens == (0 if still else FULL)
+    assert asked.model.copier.left_out == still
 
 
 def test_what_has_not_been_copied_is_fetched(three, device, exact, monkeypatch) -> None:
