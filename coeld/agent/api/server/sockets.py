@@ -198,6 +198,19 @@ class _ClientProtocol(_Protocol):
         cast("_Lingering", self.cycle.transport).writer.probe()
 
 
+async def _next_connection(listener: socket.socket) -> socket.socket:
+    """Unlike the loop's `sock_accept`, this loses no connection when it is cancelled."""
+    loop = asyncio.get_running_loop()
+    while True:
+        with contextlib.suppress(BlockingIOError):
+            return listener.accept()[0]
+        loop.add_reader(listener.fileno(), (readable := asyncio.Event()).set)
+        try:
+            await readable.wait()
+        finally:
+            loop.remove_reader(listener.fileno())
+
+
 class _Server(uvicorn.Server):
     """Accepts connections itself. The event loop would accept them until no file descriptor is
     left, and then close further ones without a reply."""
@@ -225,10 +238,17 @@ class _Server(uvicorn.Server):
         while True:
             try:
                 with contextlib.ExitStack() as on_error:
-                    sock = on_error.enter_context((await loop.sock_accept(listener))[0])
+                    sock = on_error.enter_context(await _next_connection(listener))
                     await self._make_room()
                     on_error.pop_all()
-                await loop.connect_accepted_socket(protocol, sock)
+                # If uvloop is cancelled here, it closes the socket without telling the protocol.
+                opening = loop.create_task(
+                    loop.connect_accepted_socket(protocol, sock), name="open"
+                )
+                try:
+                    await asyncio.shield(opening)
+                finally:
+                    await asyncio.wait([opening])
             except OSError as exc:
                 log.debug("a connection could not be accepted: %s", exc)
                 await asyncio.sleep(FULL_S)
