@@ -194,7 +194,8 @@ class Node:
         return now < self._decide_at and self._change_counts() == self._decided
 
     def _checked_pace(self, pace: Pace) -> Pace:
-        """Members that are away count too: one that is cut off still computes."""
+        """Return `pace`, or the full one if another member shares this device's CPUs. Members that
+        are away count too, since one that is cut off still computes."""
         records = (each.record for each in self.perception.membership.members.values())
         if pace != FULL_PACE and shares_cpus(self.perception.me, filter(None, records)):
             return FULL_PACE

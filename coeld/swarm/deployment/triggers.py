@@ -7,7 +7,7 @@
 | that happens while standby blocks or offloading cover it, or a device is paused | after GRACE_S |
 | an idle device has lost several others, and the layout cannot run | after DEBOUNCE_S |
 | an idle device has lost most others, and is probably cut off itself | after GRACE_S |
-| measurements or the workload promise DRIFT_GAIN_PERCENT (`drift`) | after DRIFT_S |
+| measurements or the workload promise enough of a gain (`drift`) | after DRIFT_S |
 | they do, and the layout offloads, requantizes or has a group over slow links | after GRACE_S |
 | a device that was planned as slow has its full speed again | after DRIFT_S |
 """

@@ -6,7 +6,8 @@ loaded its share, or has it on disk and lacks the memory to load it beside the p
 then the old layout answers. If that cannot, the winner takes over at once.
 
 A device that is gone, paused or still loading after a restart is *absent*: its standby blocks are
-in use until it serves its share again. So is one that only slows the others down.
+in use until it serves its share again. A device is also absent while the others are faster
+without it.
 """
 
 from collections.abc import Callable, Iterable
@@ -59,7 +60,8 @@ class Switchover:
     def __init__(
         self, left_out: Callable[[Swarm, Layout, frozenset[NodeId]], frozenset[NodeId]]
     ) -> None:
-        """`left_out` names the holders that only slow a layout down, beside those it is given."""
+        """`left_out` takes the devices that are replaced already, and returns further holders
+        without which requests end sooner."""
         self._left_out = left_out
         self.layout: Layout | None = None
         """This layout is in use."""
