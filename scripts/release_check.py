@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[1]
 REPORT_S = 60
 ARM = "gcc-aarch64-linux-gnu libc6-dev-arm64-cross"
 CONTAINERS = "podman mmdebstrap iproute2"
-WITH_DAEMONS = "api", "broker", "clients", "faults", "netlab", "installed"
+WITH_DAEMONS = "api", "broker", "clients", "promises", "faults", "netlab", "installed"
 
 
 class Step(NamedTuple):
@@ -40,9 +40,10 @@ class Result(NamedTuple):
 
 SLOW = "scripts/test --all -m slow"
 OTHERS = " ".join(f"--ignore=tests/{folder}" for folder in WITH_DAEMONS)
+PARALLEL = "--numprocesses auto --maxprocesses 4 --dist loadgroup"
 STEPS = {
-    "tests": Step(f"{SLOW} {OTHERS}", f"{ARM} qemu-user libsimde-dev"),
-    "api": Step(f"{SLOW} tests/api tests/broker tests/clients", "curl iproute2"),
+    "tests": Step(f"{SLOW} {PARALLEL} {OTHERS}", f"{ARM} qemu-user libsimde-dev"),
+    "api": Step(f"{SLOW} tests/api tests/broker tests/promises tests/clients", "curl iproute2"),
     "swarms": Step(f"{SLOW} tests/faults"),
     "netlab": Step(f"{SLOW} tests/netlab", "iproute2 nftables", root=True),
     "installed": Step(f"{SLOW} tests/installed", f"{CONTAINERS} systemd-container pipx", root=True),
