@@ -19,7 +19,7 @@ from typing import NamedTuple
 ROOT = Path(__file__).resolve().parents[1]
 REPORT_S = 60
 ARM = "gcc-aarch64-linux-gnu libc6-dev-arm64-cross"
-CONTAINERS = "podman mmdebstrap iproute2"
+CONTAINERS = "podman runc mmdebstrap iproute2"
 WITH_DAEMONS = "api", "broker", "clients", "promises", "faults", "netlab", "installed"
 
 

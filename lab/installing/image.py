@@ -20,9 +20,10 @@ BASE: Final = "coeld-base:dev"
 SUITE: Final = "trixie"
 PODMAN: Final = (
     *("env", "DISABLE_HC_SYSTEMD=true"),
-    *("podman", "--cgroup-manager=cgroupfs", "--events-backend=none"),
+    *("podman", "--runtime=runc", "--cgroup-manager=cgroupfs", "--events-backend=none"),
 )
-"""This way Podman needs no systemd. Health checks then run only by `podman healthcheck run`."""
+"""This way Podman needs no systemd. Health checks then run only by `podman healthcheck run`.
+Its default runtime, crun, refuses hosts that mount both versions of control groups."""
 LIMITS: Final = ("--ulimit=nofile=1024:1024", "--ulimit=nproc=1024:1024")
 """Podman's defaults are higher than a sandbox allows."""
 CERTIFICATES: Final = Path("/etc/ssl/certs/ca-certificates.crt")
@@ -32,7 +33,7 @@ def missing() -> str:
     """Returns why the image cannot be built here, or "" if it can."""
     if os.geteuid():
         return "bootstrapping a base image takes root"
-    programs = [name for name in ("podman", "mmdebstrap") if not shutil.which(name)]
+    programs = [name for name in ("podman", "runc", "mmdebstrap") if not shutil.which(name)]
     return f"not installed: {', '.join(programs)}" if programs else ""
 
 
