@@ -287,6 +287,7 @@ class Manifest(Record, frozen=True, dict=True):
         shape, mixers = self.shape, [layer.mixer for layer in self.layers]
         outputs = (mixer_matrices(mixer, shape.hidden)[-1] for mixer in mixers)
         block = max(matrix_form(ref, *o).block for ref, o in zip(self.trunk, outputs, strict=True))
+        # Sharding a norm over all heads, as in OLMoE, would need a third all-reduce.
         return tuple(1 if shape.qk_norm == "all" else mixer_shards(m, block or 1) for m in mixers)
 
     @cached_property

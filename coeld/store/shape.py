@@ -467,6 +467,8 @@ def layer_cache(mixer: Mixer, shards: int, value_bytes: int) -> LayerCache:
     index = mixer.indexer.cache(shards, value_bytes) if mixer.indexer else None
     token_bytes += index.token_bytes if index else 0
     cache = LayerCache(shards, token_bytes, mixer.window, 0, mixer.head_dim, mixer.heads, index)
+    # Two ranks share such a KV head by tokens: dividing its query heads would change the sums, and
+    # decode would still read the whole cache.
     # Only hybrids have such heads, and in few layers, so a second copy of their cache is small.
     few_and_wide = mixer.kv_heads == 2 and mixer.head_dim >= 256
     return cache._replace(carriers=2) if few_and_wide and not (mixer.window or index) else cache

@@ -3,6 +3,9 @@
 Timeouts measure silence, not work. A peer may compute for as long as it needs, provided that it
 answers pings on a second connection meanwhile. The health table (coeld.wire.health) decides when to
 give it up. A peer that cannot be reached directly is reached through a third device.
+
+Connections are kept, because handshakes would count against deadlines. They are tested before their
+next use, so that a peer's restart does not fail a pass.
 """
 
 import contextlib

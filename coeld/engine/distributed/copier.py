@@ -10,6 +10,9 @@ model also gets all pages of its own requests.
 
 No pass waits for a copy. One small message is under way at a time, and while this device computes,
 each is followed by a pause of the same length. On a slow link, copies lag.
+
+Copying the last page as it grows would save a short replay after a failure, but cost traffic in
+every answer.
 """
 
 import threading

@@ -6,6 +6,9 @@ prefix caches whatever has survived.
 
 A stage is a `Rank` on this device, a `GroupStage` that this device leads, or a `RemoteStage`, at
 whose other end is one of the first two.
+
+Stages exchange float32 through the coordinator. float16 would change the logits, and direct hops
+would need a second way to reply.
 """
 
 from collections.abc import Callable, Sequence

@@ -3,6 +3,8 @@
 The thread that was blocked in `recv` computes and replies itself: one wake-up per request. What a
 connection has pinned is released when it closes, and TCP keepalive closes it when the caller's
 machine is gone.
+
+There is no event loop, because a computing thread could starve it.
 """
 
 import contextlib

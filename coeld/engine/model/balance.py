@@ -6,6 +6,9 @@ rounding errs least when both are equally large (as in Xiao et al., SmoothQuant,
 
 Devices exchange cached keys, so the factors must be the same everywhere, to the last bit. They come
 from the weights alone, through the kernels and elementwise IEEE operations.
+
+Factors calibrated on a text are no more accurate, and would need a new import. Factors from the
+prompt would make logits depend on its chunks.
 """
 
 import hashlib

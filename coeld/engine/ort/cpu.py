@@ -6,6 +6,8 @@ side by side, and add each output to the fixed-point sums as they do for the nat
 A row-major expert runs as the ONNX model that is stored. Other blobs cannot serve: a tiled or GeGLU
 expert's graph dequantizes all weights in each run, a striped lot mixes several experts, and a
 shared expert lies in the trunk. These get the operators and the weight format of the GPU.
+
+The sessions use the C API, so that the kernels' threads can run them without the GIL.
 """
 
 from collections.abc import Hashable

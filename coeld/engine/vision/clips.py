@@ -4,6 +4,10 @@ A *block* is the square of pixels that becomes one image token. A frame reuses a
 earlier frame has computed at the same place if they differ by no more than the camera's noise.
 Blocks are compared only with computed ones, so slow change adds up until it counts. Every limit
 here can only cause more blocks to be computed.
+
+Patches are fused only between frames, and all tokens are kept. Dropping repeated tokens, as vLLM's
+EVS does, costs SmolVLM more than any useful budget. Within one image, a threshold that preserves
+text gains nothing on photos.
 """
 
 from collections.abc import Iterable

@@ -5,7 +5,7 @@
  * allows, and the incomplete one. Of equal scores, the earlier micro-block wins.
  *
  * Every shard caches the index keys, so that shards can move between ranks one by one. A rank selects once for all of
- * its shards. */
+ * its shards. A key for every token adds 25 % to the KV cache, but lets a sequence resume anywhere. */
 #include "attention.h"
 
 enum {

@@ -1,7 +1,8 @@
 /* Several residual streams with gates (Qwen4): see Streams and Ngrams in coeld/store/qwen4.py. A row of hidden states
  * holds a token's streams side by side.
  *
- * In decode every rank of a group repeats the gates. A prompt's rows are divided among the ranks instead: each keeps the
+ * In decode every rank of a group repeats the gates: dividing them would add two exchanges to every block.
+ * A prompt's rows are divided among the ranks instead: each keeps the
  * streams of its own rows only, and the other rows of its hidden states are undefined until `coeld_collect_streams`. A
  * block's all-reduce then becomes an all-gather of its input and a reduce-scatter of its output, with as many bytes. For
  * that the input is rounded to whole steps, on a single device too.
