@@ -136,7 +136,8 @@ class JobRunner:
 
     def _start(self, command: SlotRequest, reply: Reply) -> None:
         with _reporting_errors(reply):
-            model = self._ready_model()
+            has_begun = isinstance(command, Generate) and command.ask.ticket.has_begun
+            model = self._ready_model(has_begun)
             self._step(self._job_for(command, model, reply), model, reply)
 
     def _job_for(self, command: SlotRequest, model: OpenModel, reply: Reply) -> Job:
@@ -175,13 +176,14 @@ class JobRunner:
                 reply.send(result)
             self._schedule(next_step)
 
-    def _ready_model(self) -> OpenModel:
-        """Return the model if it can take another request. Raises CoeldError."""
+    def _ready_model(self, has_begun: bool = False) -> OpenModel:
+        """Return the model if it can take another request. An answer that another coordinator has
+        begun waits for missing devices, like any running answer. Raises CoeldError."""
         model = self.model
         if model is None:
             raise NoModel("No model is open on this device yet: see coeld status.")
         table = model.board.table
-        if table is not None and table.missing_bytes:
+        if table is not None and table.missing_bytes and not has_begun:
             raise not_covered(table.missing_bytes)
         if not model.text.loaded:
             with self.pausing():
