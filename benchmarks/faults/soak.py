@@ -25,6 +25,7 @@ from typing import NamedTuple
 from benchmarks.faults.faults import scratch
 from coeld.host.memory import anonymous_bytes
 from lab.daemons import driver
+from lab.daemons.chaos import wait_disconnected
 from lab.daemons.disasters import DEADLY, LOCAL, Disaster, Havoc
 from lab.daemons.household import PATIENCE_S, HomeDevice, household, settle, unite
 from lab.daemons.lab_swarm import Size, Transcript, transcribe
@@ -38,6 +39,8 @@ REST_S = 10.0
 """At least, before sizes are taken."""
 HAPPENINGS = (*LOCAL, "loss", "leave", "leave", "remove")
 FLAT = 1.02
+LONG_RESTS = 3 / 8, 1.0
+"""At these fractions of the run, one in each quarter that is compared, kept connections expire."""
 
 
 class Held(NamedTuple):
@@ -199,13 +202,17 @@ def run(folder: Path, minutes: float, rng: Random) -> bool:
     with household(folder, [driver.budget_mb(DEVICES - 1)] * DEVICES) as devices:
         unite(devices)
         soak, began_s = Soak(devices, rng), time.monotonic()
+        long_rests_s = [began_s + 60 * minutes * fraction for fraction in LONG_RESTS]
         for what in happenings(rng):
             round_s = time.monotonic()
             print(f"{(round_s - began_s) / 60:5.1f} min  {what}: {soak.live(what)}", flush=True)
             time.sleep(max(REST_S, round_s + ROUND_S - time.monotonic()))
+            if time.monotonic() >= long_rests_s[0]:
+                del long_rests_s[0]
+                wait_disconnected(devices)
             soak.measure()
             (folder / "held.json").write_text(json.dumps([*soak.held.items()]))
-            if time.monotonic() - began_s >= 60 * minutes:
+            if not long_rests_s:
                 break
         stopped = shut_down(devices)
     crashed = [log for log in folder.glob("*/log.txt") if "Traceback" in log.read_text()]

@@ -12,6 +12,9 @@ After each schedule everything is mended, and the swarm must
 - have leaked nothing: two processes per device, files, threads and memory of a process near what
   they were when it was first seen at rest, and no KV page pinned for another device.
 
+At the end, the idle engines must close their connections. Processes die too often here to show a
+slow leak, which `scripts/soak` looks for.
+
 A seed gives the same schedule again (not the same timing). `scripts/faults --random N` runs it.
 It checks correctness, so time is not dilated: the devices share the host's cores.
 """
@@ -27,6 +30,7 @@ from pathlib import Path
 from random import Random
 
 from coeld.trust.swarm_key import SwarmKey
+from coeld.wire.health import KEEP_S
 from lab.daemons import driver
 from lab.daemons.agents import Section
 from lab.daemons.disasters import Disaster, Havoc, schedule
@@ -53,8 +57,6 @@ LOADING_S_MAX = 10.0
 """What an engine needs only while it loads is gone within this."""
 FILES_MAX, THREADS_MAX, GROWTH_BYTES_MAX = 32, 16, 64 << 20
 """What a process may have more of than when it was first seen at rest."""
-FLAT = 1.02
-"""What a process may have more of late in a long run than early."""
 ESTABLISHED = "01"
 """This is the state's number in /proc/net/tcp."""
 STALL_S = 1.0
@@ -86,8 +88,6 @@ class Chaos:
         self.devices, self.tokens = devices, tokens
         self.names = [device.name for device in devices]
         self.first_sizes: dict[int, Size] = {}
-        self.sizes: dict[tuple[str, str], list[Size]] = {}
-        """Each device's agent and engine are measured after every schedule."""
         self.times: list[list[float]] = []
         """When each disaster of the schedule really began and ended."""
         driver.wait_settled(list(devices), len(devices), time.monotonic())
@@ -247,12 +247,6 @@ class Chaos:
         while (found := self._too_much()) and time.monotonic() - since < LOADING_S_MAX:
             time.sleep(0.1)
         outcome.broken += found
-        while any(map(_is_connected, self.devices)) and time.monotonic() - since < LOADING_S_MAX:
-            time.sleep(0.1)
-        for device in self.devices:
-            for part, pids in device.pids().items():
-                sizes = [_size(device, part, pid) for pid in pids]
-                self.sizes.setdefault((device.name, part), []).extend(sizes)
 
     def _too_much(self) -> list[str]:
         pinning = (device for device in self.devices if _stats(device).get("guest_kv_bytes"))
@@ -280,9 +274,17 @@ def _size(device: LabDevice, part: str, pid: int) -> Size:
     return replace(size, rss_bytes=size.rss_bytes - accounted)
 
 
+def wait_disconnected(devices: Sequence[LabDevice]) -> None:
+    """Wait until idle engines have closed the connections that they keep. Raises Failed."""
+    deadline_s = time.monotonic() + 3 * KEEP_S
+    while connected := [device.name for device in devices if _is_connected(device)]:
+        if time.monotonic() > deadline_s:
+            raise Failed(f"idle engines keep their connections: {', '.join(connected)}")
+        time.sleep(1)
+
+
 def _is_connected(device: LabDevice) -> bool:
-    """Return whether its engine has an established TCP connection. KV copies and pings keep theirs
-    for a few seconds after an answer, which is no leak."""
+    """Return whether its engine has an established TCP connection."""
     for pid in device.pids()["engine"]:
         files = set()
         for fd in Path(f"/proc/{pid}/fd").iterdir():
@@ -298,20 +300,6 @@ def _is_connected(device: LabDevice) -> bool:
 def _stats(device: LabDevice) -> dict:
     status = device.status()
     return status["engine"]["stats"] if status else {}
-
-
-def grown(sizes: Sequence[Size]) -> str:
-    """What a part had more of in the last quarter of a long run than in the second; empty:
-    nothing. The least of each counts: pings keep a connection for some seconds after a fault."""
-    quarter = len(sizes) // 4
-    if quarter == 0:
-        return ""
-    early, late = sizes[quarter : 2 * quarter], sizes[-quarter:]
-    for what in ("rss_bytes", "files"):
-        before, after = (min(getattr(size, what) for size in some) for some in (early, late))
-        if after > FLAT * before:
-            return f"{what} grew from {before:,.0f} to {after:,.0f}"
-    return ""
 
 
 def line(seed: int, disasters: Sequence[Disaster], outcome: Outcome) -> str:
@@ -353,10 +341,7 @@ def torment(
                 )
             for promise in outcome.broken:
                 print(f"        BROKEN: {promise}", flush=True)
-        for (name, part), sizes in chaos.sizes.items():
-            if found := grown(sizes):
-                outcomes[-1][1].broken.append(f"{name}'s {part}: {found}")
-                print(f"        BROKEN: {name}'s {part}: {found}", flush=True)
+        wait_disconnected(devices)
     return outcomes
 
 

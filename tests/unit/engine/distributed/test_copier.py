@@ -311,12 +311,16 @@ def test_an_answer_from_copies_of_a_gpu_says_so(device) -> None:
 
 
 @SLOW
-def test_a_standby_keeps_no_more_than_the_owner_and_then_no_connection(device, tiny) -> None:
+def test_a_standby_keeps_no_more_than_the_owner_and_then_no_connection(
+    device, tiny, monkeypatch
+) -> None:
+    monkeypatch.setattr("coeld.engine.distributed.client.KEEP_S", 1.0)
     asked, owner = routed([device(A), device(B)], [Span(B, 0, LAYERS)])
     turn(asked, PROMPT[:9], min(1000, tiny.shape.context_max - 10))
     assert rested(owner)
     kept, own = (each.model.kv.copies.conversations()[0].path() for each in (asked, owner))
     assert [prefix.held for prefix in kept] == [prefix.held for prefix in own]
+    owner.model.peers.expire(0.0)
     assert becomes(lambda: not asked.server._connections)
 
 
