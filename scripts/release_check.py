@@ -40,9 +40,9 @@ class Result(NamedTuple):
 
 SLOW = "scripts/test --all -m slow"
 OTHERS = " ".join(f"--ignore=tests/{folder}" for folder in WITH_DAEMONS)
-PARALLEL = "--numprocesses auto --maxprocesses 4 --dist loadgroup"
+PARALLEL = f"env OPENBLAS_NUM_THREADS=1 {SLOW} -n auto --maxprocesses 4 --dist loadgroup"
 STEPS = {
-    "tests": Step(f"{SLOW} {PARALLEL} {OTHERS}", f"{ARM} qemu-user libsimde-dev"),
+    "tests": Step(f"{PARALLEL} {OTHERS}", f"{ARM} qemu-user libsimde-dev"),
     "api": Step(f"{SLOW} tests/api tests/broker tests/promises tests/clients", "curl iproute2"),
     "swarms": Step(f"{SLOW} tests/faults"),
     "netlab": Step(f"{SLOW} tests/netlab", "iproute2 nftables", root=True),
