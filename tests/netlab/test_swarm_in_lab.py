@@ -52,13 +52,16 @@ def test_a_swarm_answers_through_a_partition_and_is_whole_again_when_it_heals(tm
 def test_a_disk_with_a_budget_keeps_to_it_and_no_answer_suffers(tmp_path, store) -> None:
     budget = 122  # of 147 MB; a device needs up to 120 for the trunk, its share and its standby
     with swarm_in_lab(tmp_path, [driver.budget_mb(3)] * 3, "lan") as devices:
-        small = devices[2]
+        driver.wait_settled(devices, 3, time.monotonic())
+        # A device without a share is the standby for every layer, and needs more than the budget.
+        stage = devices[0].status()["node"]["routes"]["stages"][0]["devices"]
+        asked, victim, small = sorted(devices, key=lambda d: d.status()["node"]["me"] in stage)
         small.kill()
         small.use_own_store()
         small.set(network={"blob_mb_per_s": 0})
         small.start()
         driver.wait_settled(devices, 3, time.monotonic())
-        undisturbed = answer(devices[0], tokens=TOKENS)[0]
+        undisturbed = answer(asked, tokens=TOKENS)[0]
         poll(lambda: (s := small.status()) and s["weights"]["missing_blobs"] == 0)
         blobs = Store(small.folder / "store")
         assert blobs.used_bytes() > budget * 1e6  # a copy of everything, while it may
@@ -71,7 +74,7 @@ def test_a_disk_with_a_budget_keeps_to_it_and_no_answer_suffers(tmp_path, store)
         status = small.status()
         assert status is not None
         assert status["weights"]["deleted_bytes"] > 0
-        devices[1].kill()  # what it takes over has to be fetched, and room to be made
-        driver.wait_settled([devices[0], small], 2, time.monotonic())
+        victim.kill()  # what it takes over has to be fetched, and room to be made
+        driver.wait_settled([asked, small], 2, time.monotonic())
         assert answer(small, tokens=TOKENS)[0] == undisturbed
         assert blobs.used_bytes() <= budget * 1e6
