@@ -18,7 +18,7 @@ PAUSE_S: Final = 30.0
 
 
 class Collector:
-    """Runs a full collection when the heap has grown or shrunk, and returns the freed memory.
+    """Runs a full collection when the heap has grown or shrunk, and returns freed memory regularly.
 
     Shrinking counts too. Otherwise a collection during a large job, such as a check of the weight
     files, would set a baseline that megabytes of later garbage do not reach.
@@ -28,11 +28,13 @@ class Collector:
     """
 
     def __init__(self, now_s: float) -> None:
-        self._blocks, self._collected_s = 0, now_s
+        self._blocks, self._trimmed_s = 0, now_s
 
     def poll(self, now_s: float) -> None:
-        changed = abs(sys.getallocatedblocks() - self._blocks) >= CHANGE_BLOCKS
-        if changed and now_s - self._collected_s >= PAUSE_S:
+        if now_s - self._trimmed_s < PAUSE_S:
+            return
+        if abs(sys.getallocatedblocks() - self._blocks) >= CHANGE_BLOCKS:
             gc.collect()
-            give_memory_back()
-            self._blocks, self._collected_s = sys.getallocatedblocks(), now_s
+            self._blocks = sys.getallocatedblocks()
+        give_memory_back()  # an expired connection frees large buffers, but few objects
+        self._trimmed_s = now_s

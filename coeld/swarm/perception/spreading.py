@@ -16,7 +16,6 @@ it may be the one that is behind.
 """
 
 import hashlib
-from functools import lru_cache
 from itertools import islice
 from random import Random
 
@@ -193,7 +192,6 @@ class View:
         )
 
 
-@lru_cache(maxsize=2048)  # every new record adds one, for as long as a device runs
 def _checksum(node: NodeId, incarnation: int, seq: int, status: Status) -> int:
     text = f"{node}/{incarnation}/{seq}/{status:d}"
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "big")
