@@ -200,3 +200,12 @@ def test_garbage_is_freed_after_a_collection_that_met_a_large_job() -> None:
     connection = old_garbage()
     collector.poll(2 * garbage.PAUSE_S)
     assert connection() is None
+
+
+def test_freed_buffers_are_returned_although_there_is_no_garbage(monkeypatch) -> None:
+    trims = []
+    monkeypatch.setattr(garbage, "give_memory_back", lambda: trims.append(1))
+    collector = garbage.Collector(0)
+    for pauses in 1, 1.5, 2:
+        collector.poll(pauses * garbage.PAUSE_S)
+    assert len(trims) == 2
