@@ -189,8 +189,9 @@ def decoder_of(real_store):
         others = {node: lots for node, lots in shares.items() if node != ME}
         table, started = swarm_with_table(real_store.root, manifest, others)
         pool = Peers(Introduction(SWARM, manifest.hash, ME), 5.0)
-        opened_here.extend([pool, *started.values()])
+        opened_here.extend(started.values())
         model = OpenModel(manifest, real_store, peers=pool)
+        opened_here.insert(0, model)
         model.experts.load(shares[ME])
         model.follow(replace(table, layout=layout_of(manifest.shape, shares)))
         return model
