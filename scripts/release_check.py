@@ -53,7 +53,7 @@ STEPS = {
     "arm": Step("scripts/arm", f"{ARM} mmdebstrap qemu-user-static", root=True),
     "homes": Step("scripts/homes", CONTAINERS, root=True, disk_gb=10),
     "faults": Step("scripts/faults", "iproute2 mosquitto", root=True),
-    "rehearsal": Step("scripts/rehearsal", root=True, memory_gb=22, disk_gb=42),
+    "rehearsal": Step("scripts/rehearsal", root=True, memory_gb=22, disk_gb=49),
     "soak": Step("scripts/soak", root=True),
 }
 
