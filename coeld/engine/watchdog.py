@@ -7,6 +7,7 @@ which have deadlines of their own; or if it computes for WAIT_S_MAX without any 
 
 import math
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -17,6 +18,9 @@ from coeld.wire.health import GOSSIPED, WAIT_S_MAX, Condition, HealthTable
 CHECK_S: Final = 1.0
 HUNG_CHECKS: Final = 3
 """Checks are counted, not timed, so that a suspended device does not blame itself."""
+WORKING_CPU_S: Final = 0.1
+"""Threads that use this much between two checks are working, even if each check finds them asleep,
+as in the short waits of a prefill's all-reduces. Answering pings takes far less."""
 RESTART_CHECKS: Final = 30
 """An engine that has slept through this many more is restarted."""
 
@@ -61,6 +65,10 @@ def is_any_thread_running() -> bool:
     return False
 
 
+def other_threads_cpu_s() -> float:
+    return time.process_time() - time.thread_time()
+
+
 class Watchdog:
     """Keeps this device's own row of the health table."""
 
@@ -69,10 +77,12 @@ class Watchdog:
         health: HealthTable,
         progress: Progress = PROGRESS,
         is_running: Callable[[], bool] = is_any_thread_running,
+        cpu_s: Callable[[], float] = other_threads_cpu_s,
     ) -> None:
         self._health, self._progress, self._is_running = health, progress, is_running
         self._limit = max(HUNG_CHECKS, health.deadline_s / CHECK_S)
         self._checked_s = -math.inf
+        self._cpu_s, self._checked_cpu_s = cpu_s, cpu_s()
         self._steps: set[object] = set()
         """These steps have lasted through all checks since the last sign of progress."""
         self._checks = self._asleep = 0
@@ -82,6 +92,8 @@ class Watchdog:
         health, progress = self._health, self._progress
         if health.clock() - self._checked_s >= 0.9 * CHECK_S:
             self._checked_s = health.clock()
+            used_s = self._cpu_s() - self._checked_cpu_s
+            self._checked_cpu_s += used_s
             has_waited, progress.has_waited = progress.has_waited or bool(progress.waits), False
             is_hung = health.me in health.having(Condition.HUNG)
             self._steps &= progress.steps
@@ -90,12 +102,12 @@ class Watchdog:
                 health.clear(health.me, Condition.HUNG)
                 return True
             self._checks += 1
-            self._asleep = self._asleep + 1 if self._is_asleep() else 0
+            self._asleep = self._asleep + 1 if self._is_asleep(used_s) else 0
             is_stuck = self._asleep >= self._limit or self._checks * CHECK_S >= WAIT_S_MAX
             if is_stuck and not is_hung:
                 health.note(health.me, Condition.HUNG, GOSSIPED[Condition.HUNG])
         return self._asleep < self._limit + RESTART_CHECKS
 
-    def _is_asleep(self) -> bool:
+    def _is_asleep(self, used_s: float) -> bool:
         """Once a step has slept for the limit, other threads' work does not excuse it."""
-        return self._asleep >= self._limit or not self._is_running()
+        return self._asleep >= self._limit or not (used_s >= WORKING_CPU_S or self._is_running())

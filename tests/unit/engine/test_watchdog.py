@@ -8,7 +8,7 @@ import pytest
 
 from coeld.engine import watchdog
 from coeld.engine.watchdog import HUNG_CHECKS, RESTART_CHECKS, Progress, Watchdog
-from coeld.wire.health import WAIT_S_MAX, HealthTable
+from coeld.wire.health import WAIT_S_MAX, Condition, HealthTable
 from lab.engines.span_devices import A, becomes
 
 
@@ -64,3 +64,15 @@ def test_the_kernel_tells_whether_another_thread_computes() -> None:
     thread.join()
     assert was_seen
     assert becomes(lambda: not watchdog.is_any_thread_running())
+
+
+@pytest.mark.parametrize(("load", "hangs"), [(0.3, False), (0.02, True)])
+def test_a_step_that_computes_between_the_checks_does_not_hang(load: float, hangs: bool) -> None:
+    now_s, progress = 0.0, Progress()
+    health = HealthTable("me", 1.0, lambda: now_s)
+    dog = Watchdog(health, progress, is_running=lambda: False, cpu_s=lambda: load * now_s)
+    with progress.step():
+        for _ in range(20):
+            now_s += 1
+            dog.check()
+    assert ("me" in health.having(Condition.HUNG)) == hangs
