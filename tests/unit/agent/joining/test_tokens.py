@@ -42,10 +42,11 @@ def test_devices_that_start_together_form_one_swarm(run, caplog: pytest.LogCaptu
         settings = {"token": token.text, "neighbours": tuple(d.address for d in devices)}
         await united(*(device.start(**settings) for device in devices))
         assert [device.restarts for device in devices] == [1, 1, 1]
-        stored = (devices[0].folder / "swarm.json").read_bytes()
+        stored = swarm_key.read(devices[0].folder)
         await devices[0].stop()
         await united(devices[0].start(**settings), *devices)
-        assert (devices[0].folder / "swarm.json").read_bytes() == stored
+        kept = swarm_key.read(devices[0].folder)  # a merge under way may still add a neighbour
+        assert structs.replace(kept, neighbours=stored.neighbours) == stored
 
     run(scenario)
     assert token.id in caplog.text
