@@ -47,6 +47,7 @@ def test_devices_that_start_together_form_one_swarm(run, caplog: pytest.LogCaptu
         await united(devices[0].start(**settings), *devices)
         kept = swarm_key.read(devices[0].folder)  # a merge under way may still add a neighbour
         assert structs.replace(kept, neighbours=stored.neighbours) == stored
+        assert {*stored.neighbours} <= {*kept.neighbours}
 
     run(scenario)
     assert token.id in caplog.text
