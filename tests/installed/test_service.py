@@ -139,6 +139,9 @@ def test_a_port_that_is_taken_is_tried_until_it_is_free(machine: Machine, answer
     log = machine.run("journalctl", "-b", "-u", "coeld.service")
     assert log.count("Another program may use that port") > 5, log
     assert "journalctl -u coeld" in machine.run("coeld", "doctor")
+    machine.run("coeld", "doctor", "--report", "/root/report.md")
+    recent_log = machine.run("cat", "/root/report.md").partition("## Recent log")[2]
+    assert "Another program may use that port" in recent_log
     machine.run("systemctl", "stop", "other.socket")
     until(lambda: shown(machine, "ActiveState") == "active", SERVED_S)
     assert ask(machine) == answer
