@@ -31,6 +31,7 @@ from coeld.swarm.events import (
     LoadProgress,
     LotsLoaded,
     MissesMeasured,
+    ProtectionReported,
     PruningReported,
     SlotEffect,
     SlotEvent,
@@ -296,6 +297,8 @@ class ModelClient:
                     )
             case events.MissRateMeasured(exponent=exponent):
                 self.emit(MissesMeasured(exponent))
+            case events.ProtectionChanged(lacks_kv_copies=lacks_kv_copies):
+                self.emit(ProtectionReported(lacks_kv_copies))
             case events.PruningChanged(state=state):
                 self.emit(PruningReported(state))
             case events.RequestsCounted(counts=counts):

@@ -49,6 +49,7 @@ from coeld.store.store import Store
 from coeld.wire.ipc.backend import BackendStatus
 from coeld.wire.ipc.kernels import Kernels
 from coeld.wire.ipc.options import EngineOptions
+from coeld.wire.ipc.stats import Protection
 from coeld.wire.layout import ranks
 from coeld.wire.routes import RouteTable
 
@@ -156,6 +157,14 @@ class OpenModel:
         self.measure_memory()
         if pinned_kv_bytes and not self.kv.pinned_bytes():
             self.kv.trim(pinned_kv_bytes)
+
+    @property
+    def protection(self) -> Protection | None:
+        if (coverage := self.copier.coverage) is None:
+            return None
+        tokens, protected = coverage
+        token_s = self.scheduler.times.prefill_token_s
+        return Protection(tokens, protected, (tokens - protected) * token_s if token_s else None)
 
     def use_backend(self, backend: Backend) -> None:
         """With "onnxruntime", use its CPU provider from now on, unless a GPU has been chosen.

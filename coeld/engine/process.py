@@ -50,7 +50,7 @@ from coeld.wire.ipc.commands import (
 )
 from coeld.wire.ipc.events import EngineReady, HealthChanged, KernelsMeasured, PeerSilent, Pong
 from coeld.wire.ipc.options import EngineOptions
-from coeld.wire.ipc.stats import EngineStats, PeerCalls, Protection, RequestCounts
+from coeld.wire.ipc.stats import EngineStats, PeerCalls, RequestCounts
 from coeld.wire.routes import ChosenPath
 
 EXIT_BUG: Final = 70
@@ -232,7 +232,7 @@ class Engine:
             stats.kv_limit_bytes = model.kv.limit_bytes
             stats.kv_bits = model.kv.formats[model.scheduler.kv_bits].bits
             stats.auto_kv_bits = model.kv.formats[model.demand.kv_bits].bits
-            stats.protection = _protection(model)
+            stats.protection = model.protection
             stats.without_copies = model.copier.left_out
             stats.lots = len(model.experts.lots)
             stats.peers = _peer_calls(model.peers)
@@ -242,14 +242,6 @@ class Engine:
             stats.offload = model.offloader.status()
             stats.all_reduce_wait = model.local.waits.stats()
         return stats
-
-
-def _protection(model: OpenModel) -> Protection | None:
-    if (coverage := model.copier.coverage) is None:
-        return None
-    tokens, protected = coverage
-    token_s = model.scheduler.times.prefill_token_s
-    return Protection(tokens, protected, (tokens - protected) * token_s if token_s else None)
 
 
 def _peer_calls(peers: Peers) -> dict[NodeId, PeerCalls]:

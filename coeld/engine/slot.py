@@ -60,6 +60,7 @@ from coeld.wire.ipc.events import (
     GpuChanged,
     OpenFailed,
     PeerCallFailed,
+    ProtectionChanged,
     PruningChanged,
     RequestsCounted,
     SendEvent,
@@ -117,6 +118,7 @@ class EngineSlot:
         self._reported_counts = RequestCounts()
         self._reported_gpu = GpuStatus()
         self._reported_backend: BackendStatus | None = None
+        self._lacks_kv_copies = False
         self._informed: set[NodeId] = set()
         """These members have been sent all that is recalled of conversations."""
         self._share_by_s = 0.0
@@ -354,6 +356,7 @@ class EngineSlot:
     def maintain(self, pinned_kv_bytes: int) -> None:
         """Report what has changed and free what has expired, every few seconds."""
         self._report_counts()
+        self._report_protection()
         if turns := self.jobs.turns:
             turns.recall.save_if_due()
             is_due = not self._services.activity.busy or time.monotonic() >= self._share_by_s
@@ -379,6 +382,14 @@ class EngineSlot:
                 now.tokens - before.tokens,
             )
             self._send(RequestsCounted(self._index, added))
+
+    def _report_protection(self) -> None:
+        model = self.model
+        protection = model.protection if model and self.has_requests else None
+        lacks_copies = protection is not None and protection.lacks_copies
+        if lacks_copies != self._lacks_kv_copies:
+            self._lacks_kv_copies = lacks_copies
+            self._send(ProtectionChanged(self._index, lacks_copies))
 
     def _report_backend(self, model: OpenModel) -> None:
         status = model.gpu.status

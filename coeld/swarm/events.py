@@ -152,6 +152,11 @@ class MissesMeasured(SlotEvent, frozen=True):
     """See `Fleet.miss_exponent`."""
 
 
+class ProtectionReported(SlotEvent, frozen=True):
+    lacks_kv_copies: bool
+    """See `ModelRecord.lacks_kv_copies`."""
+
+
 class TableChecked(SlotEvent, frozen=True):
     """This device's disk has these parts of the n-gram table of the model with this hash."""
 

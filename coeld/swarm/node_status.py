@@ -168,6 +168,7 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
         requantized=from_bytes(model.requantized).bit_count() if here else 0,
         failing=here and bool(model.failing),
         opening=here and model.opening,
+        lacks_kv_copies=here and model.lacks_kv_copies,
         claimed=model.claimed if here else 0,
         engine=here and device.data_port > 0,
         versions=_versions(model.versions) if here else None,

@@ -22,6 +22,7 @@ from coeld.swarm.events import (
     LotsLoaded,
     MissesMeasured,
     OpenVersion,
+    ProtectionReported,
     PruningReported,
     ReleaseFound,
     Report,
@@ -356,6 +357,8 @@ class Slot:
                 self.advertise(updated(self.record, table=holding))
             case PruningReported(state) if self.placement:
                 self.advertise(updated(self.record, pruning=state), urgent=bool(state.schedules))
+            case ProtectionReported(lacks_kv_copies):
+                self.advertise(updated(self.record, lacks_kv_copies=lacks_kv_copies), urgent=False)
             case Used():
                 self.rate_meter.count(event, now)
                 self._advertise_rates(now)

@@ -175,6 +175,8 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     workload: WorkloadSummary | None = None
     """This is its summary of the whole swarm's periods; it is None until there was one."""
     decode: MeasuredDecode | None = None
+    lacks_kv_copies: bool = False
+    """A request that it coordinates has outgrown the copies of its KV cache. Only displayed."""
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""

@@ -85,6 +85,8 @@ class MemberStatus(Struct, kw_only=True):
     """It serves `serving` lots, of which this many are requantized."""
     failing: bool = False
     opening: bool = False
+    lacks_kv_copies: bool = False
+    """A request that it coordinates has outgrown the copies of its KV cache."""
     claimed: int
     engine: bool
     """Its engine is running."""

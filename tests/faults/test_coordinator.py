@@ -1,12 +1,13 @@
 """The coordinator of a group of real daemons is killed, hangs, stops or computes wrongly."""
 
 import subprocess
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.store import Store
+from coeld.ui.cli import main
 from lab.daemons import driver
 from lab.daemons.group import Chat, GroupDevice, roles
 from lab.models import tiny_gguf
@@ -145,3 +146,29 @@ def test_four_chats_with_granite_outlive_a_hang_and_a_kill(granite_store, tmp_pa
         successor.kill()
         wait_until_all_name(others, successor, "away")
         assert [chat.finish().text for chat in chats] == expected
+
+
+@pytest.mark.slow
+def test_every_member_warns_while_a_conversation_is_beyond_its_copies(tmp_path, capsys) -> None:
+    def said(device) -> str:
+        assert main(["status", "--socket", str(device.socket)]) == 0
+        return " ".join(capsys.readouterr().out.split())
+
+    shape = {"layers": 4, "hidden": 256, "heads": 4, "kv_heads": 4, "width": 3072}
+    file = tiny_gguf.write_tiny_llama(tmp_path / "tiny.gguf", context=32768, **shape)
+    import_file(store := Store(tmp_path / "store"), file, "tiny")
+    with running(store, tmp_path, "tiny", 2, 0.8, 30_000) as devices:
+        for device in devices:
+            device.set(engine={"kv_cache_mb": 16})
+        coordinator, entry = roles(devices)
+        context = entry.status()["engine"]["context_tokens"]
+        prompt = [5] * (context * 6 // 10)
+        rest = context - len(prompt)
+        answer = driver.stream(entry.socket, prompt, rest, 300, model="tiny", ignore_eos=True)
+        warning = f"A conversation on {coordinator.name} has outgrown its copies"
+        assert warning not in said(entry)
+        with closing(answer):
+            next(answer)
+            poll(lambda: warning in said(entry), 120)
+            assert "of the latest conversation's" in said(coordinator)
+        poll(lambda: warning not in said(entry), 60)

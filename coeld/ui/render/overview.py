@@ -12,7 +12,6 @@ from coeld.agent.api.monitoring.members import held_bytes
 from coeld.agent.checks import checks, shown_verdict
 from coeld.agent.verdict import Named, away, incompatible, present, since
 from coeld.host.durations import duration_text
-from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.ui.render.columns import COLUMNS, shortened
 from coeld.ui.render.pace import pace_text
 from coeld.ui.render.swarm_summary import workload_text
@@ -22,8 +21,6 @@ from coeld.wire.status_node import MemberStatus
 
 ID_DIGITS_MIN: Final = 4
 REQUESTS_SHOWN: Final = 4
-UNCOPIED_TOKENS_MAX: Final = 2 * BATCH_TOKENS_MAX
-"""Copies may lag this far behind a prefill even when there is room for them."""
 LINKS: Final = {"cable": "cable", "wifi": "Wi-Fi", "tunnel": "virtual"}
 NO_VERDICT: Final = "The daemon runs an older version of coeld than this command: restart it."
 
@@ -88,16 +85,22 @@ def _models(status: DaemonStatus) -> Iterator[str]:
 
 
 def _unprotected(status: DaemonStatus) -> str:
-    """Warn if the latest conversation has outgrown the copies of its KV cache."""
+    """Warn if a conversation has outgrown the copies of its KV cache, here or on another member."""
+    advice = "`coeld plan --swarm` names the length that stays protected."
     found = status.engine.stats.protection if status.engine.stats else None
-    if not found or found.tokens - found.protected_tokens <= UNCOPIED_TOKENS_MAX:
-        return ""
-    pause = f", in about {duration_text(found.recompute_s)}" if found.recompute_s else ""
-    return (
-        f"Only {found.protected_tokens:,} of the latest conversation's {found.tokens:,} tokens "
-        f"have a copy. If a device fails, the rest is computed again{pause}. `coeld plan --swarm` "
-        "names the length that stays protected."
-    )
+    if found and found.lacks_copies:
+        pause = f", in about {duration_text(found.recompute_s)}" if found.recompute_s else ""
+        return (
+            f"Only {found.protected_tokens:,} of the latest conversation's {found.tokens:,} tokens "
+            f"have a copy. If a device fails, the rest is computed again{pause}. {advice}"
+        )
+    members = present(status)
+    if names := [short_name(one, members) for one in members if one.lacks_kv_copies]:
+        return (
+            f"A conversation on {', '.join(names)} has outgrown its copies, so a failure would "
+            f"pause it for longer. {advice}"
+        )
+    return ""
 
 
 def _devices(status: DaemonStatus, now: float) -> Iterator[str]:
@@ -149,7 +152,7 @@ def _device(member: MemberStatus, status: DaemonStatus) -> tuple[str, str, str, 
     elif member.sparing:
         state = "paused"
     elif member.serving < lots:
-        state = "loading"
+        state = "lacks memory" if routes.missing_bytes else "loading"
     elif lots:
         state = "answers alone" if member.node in routes.answering_alone else "active"
     else:

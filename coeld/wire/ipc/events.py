@@ -115,6 +115,11 @@ class MissRateMeasured(_Event, frozen=True, tag="misses"):
     exponent: float
 
 
+class ProtectionChanged(_Event, frozen=True, tag="protection"):
+    slot: int
+    lacks_kv_copies: bool
+
+
 class PruningChanged(_Event, frozen=True, tag="pruning"):
     slot: int
     state: PruningState
@@ -178,6 +183,7 @@ SlotReport = (
     | ExpertsLoaded
     | ExpertsFailed
     | MissRateMeasured
+    | ProtectionChanged
     | PruningChanged
     | BackendChanged
     | GpuChanged

@@ -1,8 +1,14 @@
 """The engine's answer to GetStats. Its fields are published as `engine.stats` in /status."""
 
+from typing import Final
+
 from msgspec import Struct, field
 
 from coeld.ids import NodeId
+from coeld.sizing.facts import BATCH_TOKENS_MAX
+
+UNCOPIED_TOKENS_MAX: Final = 2 * BATCH_TOKENS_MAX
+"""Copies may lag this far behind a prefill even when there is room for them."""
 
 
 class RequestCounts(Struct):
@@ -24,13 +30,17 @@ class PeerCalls(Struct, frozen=True):
 
 
 class Protection(Struct, frozen=True):
-    """Describes the copies of the last conversation that this device was asked."""
+    """Describes the copies of the last conversation that this device has coordinated."""
 
     tokens: int
     protected_tokens: int
     """This many would not be computed again, whichever single device were lost."""
     recompute_s: float | None
     """The others take this long at the pace of the last prompt; None if that is not known."""
+
+    @property
+    def lacks_copies(self) -> bool:
+        return self.tokens - self.protected_tokens > UNCOPIED_TOKENS_MAX
 
 
 class OffloadStats(Struct, frozen=True, kw_only=True):

@@ -93,3 +93,10 @@ def test_a_conversation_beyond_its_copies_is_named(tokens: int, warns: bool) -> 
     protection = {"tokens": tokens, "protected_tokens": 57_216, "recompute_s": 200}
     status["engine"]["stats"]["protection"] = protection
     assert ("Only 57,216 of the latest" in overview(typed(status), 0)) == warns
+
+
+@pytest.mark.parametrize(("missing_bytes", "state"), [(0, "loading"), (10**8, "lacks memory")])
+def test_a_share_that_cannot_fit_is_not_called_loading(missing_bytes: int, state: str) -> None:
+    status = swarm(member(1, serving=0))
+    status["node"]["routes"]["missing_bytes"] = missing_bytes
+    assert f"  {state}  " in overview(typed(status), 0)
