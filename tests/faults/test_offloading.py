@@ -126,9 +126,8 @@ def test_a_control_group_shrinks_below_the_model_and_grows_again(tmp_path, monke
         device.start()
         settled([device])
         expected = ask_granite(device)
-        for limit_mb in range(1700, 1100, -50):  # below what is in use, the kernel kills at once
-            poll(lambda mb=limit_mb: in_use_bytes(group) < (mb - 60) * 1e6)
-            group.limit(limit_mb * 10**6)
+        for limit_mb in range(1700, 1100, -50):
+            shrink(group, device, limit_mb * 10**6)
         assert offload(device)["lots"]
         assert ask_granite(device) == expected
         group.limit(0)
@@ -138,6 +137,19 @@ def test_a_control_group_shrinks_below_the_model_and_grows_again(tmp_path, monke
     finally:
         driver.stop([device])
         group.remove()
+
+
+def shrink(group: cgroups.Group, device: driver.Device, limit_bytes: int) -> None:
+    """Lower the limit, and wait until the engine has measured it. Low use alone does not show
+    that: it also dips while experts move into the pool."""
+
+    def kv_limit_bytes() -> int:
+        return device.status()["engine"]["stats"]["kv_limit_bytes"]
+
+    poll(lambda: in_use_bytes(group) < limit_bytes - 60e6)  # or the kernel kills at once
+    before = kv_limit_bytes()
+    group.limit(limit_bytes)
+    poll(lambda: abs(kv_limit_bytes() - before) > 10e6)
 
 
 def ask_granite(device: driver.Device) -> str:
