@@ -9,6 +9,8 @@ from lab.daemons.busy import pinned_pair
 from lab.daemons.group import Chat
 
 pytestmark = [pytest.mark.slow, pytest.mark.model, pytest.mark.swarm]
+CUT_US = 50
+"""With calls this cheap, the two form a group even where one core is nearly as fast alone."""
 
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="each daemon needs an idle CPU")
@@ -22,7 +24,7 @@ def test_a_busy_device_is_left_out_and_then_computes_again(granite_store, tmp_pa
         assert main([command, "--socket", str(idle.socket)]) == 0
         return " ".join(capsys.readouterr().out.split())
 
-    with pinned_pair(tmp_path) as (idle, busy):
+    with pinned_pair(tmp_path, CUT_US) as (idle, busy):
         turns = [turn(0)]
         with busy.busy(2):
             turns.append(turn(1))
