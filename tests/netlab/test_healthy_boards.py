@@ -30,14 +30,14 @@ def test_with_a_generated_model(tmp_path: Path, monkeypatch) -> None:
 
 @pytest.mark.model
 def test_with_granite(granite_store: Store, tmp_path: Path, monkeypatch) -> None:
-    assert_nobody_loses_work(tmp_path, monkeypatch, GRANITE, Machine(0.5, Disk(20)), 0.31)
+    assert_nobody_loses_work(tmp_path, monkeypatch, GRANITE, Machine(0.5, Disk(20)), 0.3)
 
 
 def assert_nobody_loses_work(
     folder: Path, monkeypatch, model: str, machine: Machine, memory_share: float
 ) -> None:
     """Each device holds a quarter of the experts. Its `memory_share` of them leaves room for the
-    attention of its standby lots, and for an expert pool."""
+    attention of its standby lots, and for an expert pool, but not for a third of the model."""
     board, command = PiSensors(folder / "board", CELSIUS), LabDevice.command
     monkeypatch.setenv("PYTHONPATH", str(driver.ROOT))
     monkeypatch.setattr(
