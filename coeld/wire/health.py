@@ -23,6 +23,8 @@ AGENT_DEADLINES: Final = 3
 """An agent gets this many deadlines as long as its engine answers pings."""
 WAIT_S_MAX: Final = 300.0
 """One step of work that takes this long is stuck, not slow."""
+DISK_STALL_S: Final = 60.0
+"""A disk that completes nothing for this long has failed. Anything shorter is waited out."""
 KEEP_S: Final = 60.0
 """Idle connections between members are kept for this long."""
 
