@@ -48,6 +48,8 @@ class Daemon:
     """One daemon in its own folder, on loopback. Without a `store`, nothing is written yet."""
 
     default_command: tuple[str, ...] = DAEMON
+    prefix: tuple[str, ...] = ()
+    """These words precede the command, such as `Card.prefix`."""
     default_swarm = "test"
     id_seed = 0
     """Node ids follow from this and the device's name. The planner orders devices by id."""
@@ -116,7 +118,7 @@ class Daemon:
         if self.process is None:
             self.seed_identity()
         with (self.folder / "log.txt").open("ab") as log:
-            argv = [*(command or self.default_command), str(self.config)]
+            argv = [*self.prefix, *(command or self.default_command), str(self.config)]
             self.process = self.spawn(argv, cwd=folder, stdout=log, stderr=log)
         return self
 
