@@ -31,6 +31,8 @@ class EncoderRequest(Struct, frozen=True):
     keep_alive_s: float | None = None
     query: str = ""
     """A reranker compares the texts with this. Each vector is then one logit."""
+    tokens_max: Annotated[int, Meta(ge=0)] = 0
+    """A text to embed may have this many tokens; 0 sets no limit beside the model's."""
 
 
 class EmbeddingClient:
@@ -57,7 +59,9 @@ class EmbeddingClient:
                 return Embedded([], [])
             if not self.engine_runs:
                 raise Starting("no model can answer yet: the engine is starting")
-            command = RunEncoder(new_id(), name, order.texts, order.truncate, order.query)
+            command = RunEncoder(
+                new_id(), name, order.texts, order.truncate, order.query, order.tokens_max
+            )
             return await self.requests.vectors(command)
         finally:
             self._running -= Counter([name])

@@ -30,7 +30,7 @@ from coeld.store.staging import running_imports
 from coeld.store.store import Store
 from coeld.swarm.events import Event, StoreListed
 from coeld.swarm.update.residency import sized
-from coeld.wire.demand import Alias, Aliases, Installed
+from coeld.wire.demand import LABEL_CHARS_MAX, Alias, Aliases, Installed
 
 SCAN_S: Final = 2.0
 """The store is scanned this often: `coeld model` changes it without notifying the daemon.
@@ -215,6 +215,8 @@ def _embedding_model(manifest: EncoderManifest) -> Installed:
         disk_bytes=manifest.bytes,
         context_tokens=manifest.tokens_max,
         dimensions=manifest.dimensions,
+        family=manifest.family[:LABEL_CHARS_MAX],
+        licence=manifest.licence[:LABEL_CHARS_MAX],
         replaces=manifest.replaces,
     )
 
@@ -241,5 +243,8 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
         can_insert=can_insert(tokenizer),
         parameters=parameter_count(manifest),
         quantization=quantization(manifest),
+        family=manifest.shape.family[:LABEL_CHARS_MAX],
+        licence=manifest.licence[:LABEL_CHARS_MAX],
+        hidden=manifest.shape.hidden,
         replaces=manifest.replaces,
     )

@@ -136,23 +136,24 @@ class ModelClient:
         texts: Sequence[str | Sequence[int]],
         truncate: bool = False,
         ticket: Ticket = NO_TICKET,
+        tokens_max: int = 0,
     ) -> Embedded:
         """Compute a unit vector for each text or list of tokens. With `truncate`, long texts are
         cut to the context instead of being refused. Raises CoeldError."""
         self._require_model()
-        command = commands.EmbedTexts(self.index, new_id(), texts, truncate, ticket)
+        command = commands.EmbedTexts(self.index, new_id(), texts, truncate, ticket, tokens_max)
         return await self.requests.vectors(command)
 
     async def token_chunks(
-        self, text: str | GenerationRequest, special: bool = True
+        self, text: str | GenerationRequest, special: bool = True, plain: bool = False
     ) -> AsyncGenerator[list[int], None]:
         """Yield the tokens of a text or a prompt in non-empty chunks, so that a large one needs
-        little memory. With `special`, a text gets the tokens that begin a prompt."""
+        little memory. `special` and `plain` apply to a text, as in `TokenizeText`."""
         self._require_model()
         command = (
             commands.TokenizePrompt(self.index, new_id(), text)
             if isinstance(text, GenerationRequest)
-            else commands.TokenizeText(self.index, new_id(), text, special)
+            else commands.TokenizeText(self.index, new_id(), text, special, plain)
         )
         with self.requests.start(command) as output:
             while True:
@@ -164,10 +165,25 @@ class ModelClient:
                     case other:
                         raise unexpected(other)
 
+    async def pieces(self, tokens: Sequence[int]) -> list[events.Piece]:
+        """Return the text of each token. They come in one event, so ask for few at a time."""
+        self._require_model()
+        with self.requests.start(commands.SpellTokens(self.index, new_id(), tokens)) as output:
+            if not isinstance(found := await output.receive(), events.Pieces):
+                raise unexpected(found)
+            return found.pieces
+
     async def detokenize(self, tokens: Sequence[int]) -> str:
+        return await self._text(commands.DetokenizeText(self.index, new_id(), tokens))
+
+    async def prompt_text(self, ask: GenerationRequest) -> str:
+        """Return a conversation as its chat template renders it."""
+        return await self._text(commands.TokenizePrompt(self.index, new_id(), ask, as_text=True))
+
+    async def _text(self, command: commands.SlotRequest) -> str:
         self._require_model()
         chunks: list[str] = []
-        with self.requests.start(commands.DetokenizeText(self.index, new_id(), tokens)) as output:
+        with self.requests.start(command) as output:
             while True:
                 match await output.receive():
                     case events.TextChunk(text):

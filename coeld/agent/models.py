@@ -69,6 +69,7 @@ class Models:
         self._settings, self._emit = config.engine, emit
         self._residency = node.residency
         self._configured = config.model.name
+        self.requests_max = config.engine.requests_max
         engine.embeddings.idle_s = config.model.idle_s or math.inf
         self.library = Library(engine.store, replica, config.model.name, emit)
         self.replication = Replication(self.library, node, transfers, engine.slots)
@@ -271,6 +272,19 @@ class Models:
         if not self.known(None):
             return self._why_absent()
         return UNLOADED if self._residency.unloaded else "the default model is being opened"
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the default model can answer, or is closed until the next request for it. A
+        device without a default is ready if it knows of any model."""
+        name, residency = self.default, self._residency
+        if name not in residency.models:
+            return not name and bool(residency.models)
+        if name not in residency.residents or (client := self.client(name)) is None:
+            return residency.unloaded == name or any(other != name for other in residency.residents)
+        placement = self._node.slots[client.index].placement
+        is_covered = placement is not None and not placement.table.missing_bytes
+        return is_covered and client.model is not None and not residency.is_loading(name)
 
     def context_tokens(self, model: Installed) -> int:
         """Return the model's context length on this device, also while it is closed."""

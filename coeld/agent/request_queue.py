@@ -168,7 +168,7 @@ class RequestQueue:
             async with self.using(model.name, batch.keep_alive_s) as client:
                 _check_texts(model, batch, client.model.hidden if client.model else 0)
                 texts = [text or " " for text in batch.texts]
-                return await client.embed(texts, batch.truncate, ticket)
+                return await client.embed(texts, batch.truncate, ticket, batch.tokens_max)
 
         progress = EmbeddingProgress(model.name, len(order.texts), time.monotonic)
         with self._followed(progress):

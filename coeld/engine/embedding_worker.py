@@ -70,7 +70,8 @@ class EmbeddingWorker:
                 pair, cut = encoder.pair(command.query, text, command.truncate, param)
                 tokens, vector = pair.ids, [encoder.score(pair)]
             else:
-                tokens, cut = encoder.tokens(text, command.truncate, f"input[{index}]")
+                param = f"input[{index}]"
+                tokens, cut = encoder.tokens(text, command.truncate, param, command.tokens_max)
                 vector = encoder.embed(tokens)
             reply.send(Vector(vector))
             counts.append(len(tokens))

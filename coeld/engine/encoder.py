@@ -56,15 +56,20 @@ class Encoder:
         give_memory_back()
 
     def tokens(
-        self, text: str | Sequence[int], truncate: bool, param: str = "input"
+        self, text: str | Sequence[int], truncate: bool, param: str = "input", tokens_max: int = 0
     ) -> tuple[list[int], bool]:
         """Return the tokens to embed, and whether the text was cut. Token ids are taken as they
-        are. Raises BadRequest or ContextTooLong, naming `param`."""
-        tokens, cut = self._encoded(text) if isinstance(text, str) else self._given(text, param)
+        are. Unless `tokens_max` is 0, it lowers the model's limit. Raises BadRequest or
+        ContextTooLong, naming `param`."""
+        limit = min(tokens_max or self.manifest.tokens_max, self.manifest.tokens_max)
+        if isinstance(text, str):
+            tokens, cut = self._encoded(text, limit)
+        else:
+            tokens, cut = self._given(text, limit, param)
         if not tokens:
             raise BadRequest(f"{param} is empty: there is nothing to embed.", param)
         if cut and not truncate:
-            raise self._too_long(param)
+            raise self._too_long(param, limit)
         return tokens, cut
 
     def embed(self, tokens: Sequence[int]) -> list[float]:
@@ -82,7 +87,7 @@ class Encoder:
         second, second_cut = self._head(document)
         cut = first_cut or second_cut or len(first) + len(second) > room
         if cut and not truncate:
-            raise self._too_long(param, " with the query")
+            raise self._too_long(param, self.manifest.tokens_max, " with the query")
         shorter, longer = sorted((first, second), key=len)
         _truncate(shorter, room // 2)
         _truncate(longer, room - len(shorter))
@@ -94,8 +99,14 @@ class Encoder:
         (logits,) = self._session.run(None, {k: np.array(v, np.int64) for k, v in inputs.items()})
         return float(logits[0])
 
-    def _encoded(self, text: str) -> tuple[list[int], bool]:
-        room = self.manifest.tokens_max - self._tokenizer.num_special_tokens_to_add(False)
+    def _encoded(self, text: str, limit: int) -> tuple[list[int], bool]:
+        room = limit - self._tokenizer.num_special_tokens_to_add(False)
+        if room < 1:
+            raise BadRequest(
+                f"The input after truncation exceeds maximum context length: num_ctx {limit} "
+                "leaves no room for text. Raise it, or leave it out.",
+                "options.num_ctx",
+            )
         encoding, cut = self._head(text, self.manifest.prompt)
         cut = cut or len(encoding) > room
         _truncate(encoding, room)
@@ -109,16 +120,17 @@ class Encoder:
         (encoding,) = self._tokenizer.encode_batch([prompt + head], False, False)
         return encoding, len(head) < len(text)
 
-    def _too_long(self, param: str, more: str = "") -> ContextTooLong:
+    def _too_long(self, param: str, limit: int, more: str = "") -> ContextTooLong:
+        is_own = limit == self.manifest.tokens_max
+        whose = f"that {self.manifest.name} reads" if is_own else "of num_ctx"
         return ContextTooLong(
-            f"{param}{more} is longer than the {self.manifest.tokens_max} tokens that "
-            f"{self.manifest.name} reads: split it, or set truncate to true "
-            "(context_length_exceeded)",
+            f"{param}{more} is longer than the {limit} tokens {whose}: split it, or set truncate "
+            "to true (context_length_exceeded)",
             param,
         )
 
-    def _given(self, tokens: Sequence[int], param: str) -> tuple[list[int], bool]:
-        kept, vocab = list(tokens[: self.manifest.tokens_max]), self.manifest.vocab
+    def _given(self, tokens: Sequence[int], limit: int, param: str) -> tuple[list[int], bool]:
+        kept, vocab = list(tokens[:limit]), self.manifest.vocab
         if any(not 0 <= token < vocab for token in kept):
             raise BadRequest(
                 f"{param}: tokens of {self.manifest.name} are below {vocab}. Send text, not the "

@@ -27,7 +27,7 @@ from coeld.engine.pruning.pruner import Pruner
 from coeld.engine.replies import Replies, Reply
 from coeld.engine.request import Request
 from coeld.engine.text.prompts import prompt_of
-from coeld.engine.text.tokenizer import CHUNK_TOKENS, Context, ModelText, decoded, encoded
+from coeld.engine.text.tokenizer import BREAK, CHUNK_TOKENS, Context, ModelText, decoded, encoded
 from coeld.engine.vision.images import Files, expanded
 from coeld.errors import BadRequest, CoeldError, NoModel, Overloaded, Unavailable
 from coeld.wire.ipc.commands import (
@@ -35,6 +35,7 @@ from coeld.wire.ipc.commands import (
     EmbedTexts,
     Generate,
     SlotRequest,
+    SpellTokens,
     TokenizePrompt,
     TokenizeText,
 )
@@ -42,6 +43,7 @@ from coeld.wire.ipc.events import (
     ChunksDone,
     Pausing,
     Payload,
+    Pieces,
     SendEvent,
     TextChunk,
     TokenChunk,
@@ -147,10 +149,13 @@ class JobRunner:
                 return self._generate(model, ask, reply)
             case EmbedTexts():
                 return self._embed(model, command, reply)
-            case TokenizeText(text=value, special=special):
+            case TokenizeText(text=value, special=special, plain=plain):
+                value = model.text.escaper.escaped(value) if plain else value
                 return tokenize(model.text, value, special)
-            case TokenizePrompt(ask=ask):
-                return tokenize_prompt(model.text, self.turns.recalled(ask))
+            case TokenizePrompt(ask=ask, as_text=as_text):
+                return tokenize_prompt(model.text, self.turns.recalled(ask), as_text)
+            case SpellTokens(tokens=tokens):
+                return spell(model.text, tokens)
             case DetokenizeText(tokens=tokens):
                 return detokenize(model.text, tokens)
             case _:
@@ -228,7 +233,8 @@ class JobRunner:
 
     def _embed(self, model: OpenModel, command: EmbedTexts, reply: Reply) -> Job:
         """Check all texts before any is computed. Raises BadRequest, ContextTooLong."""
-        text, context = model.text, model.context
+        text = model.text
+        context = model.context.at_most(command.tokens_max and command.tokens_max + 1)
         inputs: list[Sequence[int]] = []
         truncated: list[int] = []
         total = 0
@@ -291,23 +297,31 @@ def _reporting_errors(reply: Reply) -> Iterator[None]:
         reply.send(Failure.of(Overloaded(NO_MEMORY)))
 
 
-def tokenize_prompt(text: ModelText, ask: GenerationRequest) -> Job:
+def tokenize_prompt(text: ModelText, ask: GenerationRequest, as_text: bool = False) -> Job:
     """Raises BadRequest."""
     ask, files = yield from text.images.reading(ask)
-    if ask.messages is None:
-        yield from tokenize(text, str(ask.prompt), special=True)
+    prompt = str(ask.prompt) if ask.messages is None else expanded(prompt_of(text, ask), files)
+    if as_text:
+        yield TextChunk(prompt.replace(BREAK, ""))
+        yield ChunksDone()
     else:
-        yield from tokenize(text, expanded(prompt_of(text, ask), files), special=False)
+        yield from tokenize(text, prompt, special=True)
 
 
 def tokenize(text: ModelText, value: str, special: bool) -> Job:
     """Raises BadRequest."""
-    first = text.encode("")  # refuses a model without a tokenizer
+    first = text.added_tokens(value)
     if special and first:
         yield TokenChunk(first)
     for chunk in encoded(text.tokenizer, value):
         yield TokenChunk(chunk) if chunk else None
     yield ChunksDone()
+
+
+def spell(text: ModelText, tokens: Sequence[int]) -> Job:
+    """Raises BadRequest."""
+    text.check(tokens, "tokens")
+    yield Pieces([*map(text.piece, tokens)])
 
 
 def detokenize(text: ModelText, tokens: Sequence[int]) -> Job:

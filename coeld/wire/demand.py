@@ -18,7 +18,9 @@ VERSION_MAX: Final = 2**31 - 1
 """This bounds a model's version number."""
 REPLACES_MAX: Final = 8
 """An update names at most so many earlier versions. A device with a still older one keeps it."""
+LABEL_CHARS_MAX: Final = 64
 
+Label = Annotated[str, Meta(max_length=LABEL_CHARS_MAX)]
 Counter = Annotated[int, Meta(ge=0, le=COUNTER_MAX)]
 Model = Annotated[ModelHash, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Replaced = Annotated[tuple[Model, ...], Meta(max_length=REPLACES_MAX)]
@@ -81,6 +83,10 @@ class Installed(Struct, frozen=True, array_like=True):
     can_switch_thinking: bool = False
     kv_bits: Counter = 16
     """Its KV cache has this precision where `engine.kv_cache_bits` is "auto"."""
+    family: Label = ""
+    licence: Label = ""
+    hidden: Counter = 0
+    """This is a chat model's hidden size."""
 
     @property
     def kind(self) -> str:
@@ -150,7 +156,7 @@ class Alias(NamedTuple):
     target: ModelName
     """It is empty if the alias was removed, and equals `name` for a model's own defaults."""
     defaults: Defaults = NO_DEFAULTS
-    label: Annotated[str, Meta(max_length=64)] = ""
+    label: Label = ""
     """The alias is listed as this, if it was written with a tag or a slash."""
 
 

@@ -233,7 +233,10 @@ def test_a_copy_is_a_second_name_for_the_same_open_model(device: Device) -> None
         assert client.copy("Tiny:latest", "gpt-4o-mini").status == "success"
         assert client.generate("gpt-4o-mini", "hi").response == "you said: hi "
         assert "gpt-4o-mini:latest" in [model.model for model in client.list().models]
-        assert [model.model for model in client.ps().models] == ["tiny:latest"]
+        assert [model.model for model in client.ps().models] == [
+            "tiny:latest",
+            "gpt-4o-mini:latest",
+        ]
         cards = device.request("GET", "/v1/models")[1]["data"]
         assert [card["id"] for card in cards] == ["tiny", "gpt-4o-mini"]
         for call, status in (

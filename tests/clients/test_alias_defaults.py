@@ -102,3 +102,16 @@ def test_the_ollama_command_creates_shows_and_runs_an_alias(client, url, tmp_pat
     (tmp_path / "model.gguf").write_bytes(b"GGUF" + bytes(50 << 20))
     (tmp_path / "Modelfile").write_text("FROM ./model.gguf")
     assert "coeld model add" in run("create", ALIAS).stderr
+
+
+def test_an_alias_is_listed_as_running_once_it_has_been_asked_for(client):
+    client.create("brief", from_=MODEL, parameters={"num_ctx": 128, "num_predict": 1})
+
+    def running():
+        return {one.model: one.context_length for one in client.ps().models}
+
+    assert "brief:latest" not in running()
+    client.chat("brief", QUESTION)
+    assert running().items() >= {f"{MODEL}:latest": 512, "brief:latest": 128}.items()
+    client.delete("brief")
+    assert "brief:latest" not in running()

@@ -91,3 +91,17 @@ def test_urllib_reads_the_refusal_of_a_body_that_it_sends_whole(url: str) -> Non
         urllib.request.urlopen(f"{url}/api/chat", b" " * (64 << 20))
     with caught.value as response:
         assert (response.code, b"larger than" in response.read()) == (413, True)
+
+
+def test_num_ctx_limits_a_text_to_embed(client: Any) -> None:
+    text, options = "one two three four five six", {"num_ctx": 4}
+    assert client.embed(MODEL, text, truncate=True, options=options).prompt_eval_count == 4
+    with pytest.raises(ollama.ResponseError, match="the input length exceeds the context length"):
+        client.embed(MODEL, text, truncate=False, options=options)
+
+
+def test_the_list_describes_each_model(client: Any, url: str) -> None:
+    model, *_ = httpx.get(f"{url}/api/tags").json()["models"]
+    details = [model["details"][name] for name in ("family", "context_length", "embedding_length")]
+    assert (details, model["capabilities"]) == (["llama", 512, 576], ["completion", "tools"])
+    assert client.show(MODEL).license.lower() == "apache-2.0"

@@ -4,6 +4,7 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Literal
 
+import httpx
 import openai
 import pydantic
 import pytest
@@ -181,3 +182,15 @@ def test_a_stored_response_is_retrieved_and_deleted(client: Any) -> None:
     client.responses.delete(made.id)
     with pytest.raises(openai.NotFoundError, match="not stored here"):
         client.responses.retrieve(made.id)
+
+
+def test_a_websocket_handshake_is_told_to_use_http(url: str) -> None:
+    headers = {"Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13"}
+    headers["Sec-WebSocket-Key"] = "AAAAAAAAAAAAAAAAAAAAAA=="
+    with httpx.Client(base_url=url) as http:
+        refused = http.get("/v1/responses", headers=headers)
+        assert (refused.status_code, "plain HTTP" in refused.json()["error"]["message"]) == (
+            426,
+            True,
+        )
+        assert http.get("/v1/models").status_code == 200

@@ -128,3 +128,12 @@ def test_the_trained_reranker_orders_notes_as_sentence_transformers_does(tmp_pat
     found = [[encoder.score(encoder.pair(q, n, True)[0]) for n in NOTES.values()] for q in NOTES]
     assert np.argsort(found).tolist() == np.argsort(golden["trained-reranker"]).tolist()
     np.testing.assert_allclose(found, golden["trained-reranker"], atol=1e-3)
+
+
+def test_a_request_can_lower_the_limit_but_not_raise_it(bert) -> None:
+    assert bert.tokens("a a a", True, tokens_max=3) == (bert.tokens("a", False)[0], True)
+    assert len(bert.tokens("a " * 200, True, tokens_max=500)[0]) == 120
+    with pytest.raises(ContextTooLong, match="longer than the 3 tokens of num_ctx"):
+        bert.tokens("a a a", False, tokens_max=3)
+    with pytest.raises(BadRequest, match="leaves no room for text"):
+        bert.tokens("a", True, tokens_max=2)

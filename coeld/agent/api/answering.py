@@ -23,6 +23,7 @@ from starlette.routing import Route
 from coeld.agent.api.alias_defaults import with_defaults
 from coeld.agent.api.answer_size import AnswerSize
 from coeld.agent.api.exchange import Exchange
+from coeld.agent.api.names_in_use import NamesInUse
 from coeld.agent.api.openai.attachments import ATTACHMENTS_MAX
 from coeld.agent.api.openai.request import ParsedBody
 from coeld.agent.api.server.body_budget import (
@@ -78,6 +79,7 @@ class Answering:
         self._models = models
         self._queue = queue
         self.counters: Counter[str] = Counter()
+        self.names = NamesInUse(models)
 
     def at(self, path: str, kind: Callable[[bytes], Exchange]) -> Route:
         """Make a route that generates answers; `kind` makes an exchange from a body."""
@@ -124,6 +126,7 @@ class Answering:
         find = self._models.find_chat if asked.asks else self._models.find
         model = await find(asked.model)
         asks = for_model(asked, model, self._models, context)
+        self.names.add(asked.model, model)
         exchange.begin(secrets.token_hex(12), time.time(), model.name)
         self.counters["requests"] += 1
         if not asked.asks:

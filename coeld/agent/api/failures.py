@@ -71,6 +71,8 @@ def as_ollama(response: JSONResponse) -> JSONResponse:
             " To have the oldest turns of a chat dropped, send truncate: true, or in `ollama run`: "
             f"/set parameter num_ctx {error['n_ctx']}"
         )
+    elif error["code"] == "context_length_exceeded" and str(error["param"]).startswith("input"):
+        message = f"the input length exceeds the context length. {message}"  # clients match this
     return _with_body(response, {"error": message})
 
 

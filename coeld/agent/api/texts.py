@@ -8,6 +8,7 @@ poor substitute.
 import math
 from array import array
 from base64 import b64encode
+from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Annotated, Any, Final, Literal
 
@@ -18,10 +19,12 @@ from starlette.responses import JSONResponse, Response
 from coeld.agent.api.alias_defaults import with_defaults
 from coeld.agent.api.answering import Answering, RequestContext, for_model
 from coeld.agent.api.anthropic import request as anthropic
+from coeld.agent.api.ollama.chat import Options
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
 from coeld.agent.api.openai.request import json_object, parse, read, typed
 from coeld.agent.api.server.body_budget import cost_bytes
 from coeld.agent.embedding_client import VALUES_MAX, EncoderRequest
+from coeld.agent.model_client import ModelClient
 from coeld.agent.models import Models
 from coeld.agent.request_queue import RequestQueue
 from coeld.errors import BadRequest
@@ -36,6 +39,8 @@ CHAT_DIMENSIONS: Final = 4096
 """Memory is reserved for vectors of this length, since a chat model's is known once it is open."""
 TOKEN_CHARS: Final = 64
 """Memory is reserved for tokens of this length; few are longer."""
+SPELLED_TOKENS: Final = 1024
+"""The engine is asked for the pieces of this many tokens at a time."""
 
 
 class EmbedBody(Struct, kw_only=True):
@@ -51,6 +56,7 @@ class EmbedBody(Struct, kw_only=True):
     truncate: bool | None = None
     """By default an embedding model truncates, and a chat model does not."""
     keep_alive: float | str | None = None
+    options: Options | None = None
 
 
 class TokenBody(Struct, kw_only=True):
@@ -65,6 +71,8 @@ class TokenBody(Struct, kw_only=True):
     """A conversation may be given instead, and is tokenized as the model reads it."""
     add_special_tokens: bool = True
     add_special: bool = False
+    parse_special: bool = True
+    with_pieces: bool = False
     tokens: list[int] = []
 
 
@@ -74,6 +82,7 @@ class Texts:
     def __init__(self, models: Models, queue: RequestQueue, answering: Answering) -> None:
         self._models = models
         self._queue = queue
+        self._answering = answering
         self.routes = [
             answering.post("/v1/embeddings", self._openai_embed),
             answering.post("/api/embed", self._ollama_embed),
@@ -94,7 +103,9 @@ class Texts:
         truncate = bool(model.dimensions) if params.truncate is None else params.truncate
         values = min(len(texts) * (model.dimensions or CHAT_DIMENSIONS), VALUES_MAX)
         await context.reserve_answer(VALUE_BYTES * values, True)
-        order = EncoderRequest(model.name, texts, truncate, keep_s)
+        limit = min(max(0, params.options.num_ctx), model.context_tokens) if params.options else 0
+        order = EncoderRequest(model.name, texts, truncate, keep_s, tokens_max=limit)
+        self._answering.names.add(params.model, model)
         found = await self._queue.embed(model, order, context.ticket)
         for at, vector in enumerate(found.vectors):  # in place, to need the memory only once
             found.vectors[at] = _cut(vector, params.dimensions)
@@ -115,6 +126,7 @@ class Texts:
         params = read(body, EmbedBody)
         if not (params.input or params.prompt):  # as in Ollama, this opens or closes the model
             model = await self._models.find_for("embedding", params.model)
+            self._answering.names.add(params.model, model)
             await self._queue.keep(model, keep_alive_s(params.keep_alive), context.may_manage)
             key = "embeddings" if params.prompt is None else "embedding"
             return JSONResponse({"model": params.model or model.name, key: []})
@@ -138,13 +150,16 @@ class Texts:
         if isinstance(ask, GenerationRequest):
             ask = msgspec.structs.replace(ask, tenant=context.tenant)
         encoded, count = bytearray(b'{"tokens":['), 0
+        plain = not params.parse_special
         async with (
             self._queue.using(model.name) as client,
-            aclosing(client.token_chunks(ask, add_special)) as chunks,
+            aclosing(client.token_chunks(ask, add_special, plain)) as chunks,
         ):
-            async for chunk in chunks:
+            async for chunk in _with_pieces(chunks, client) if params.with_pieces else chunks:
                 encoded += (b"," if count else b"") + msgspec.json.encode(chunk)[1:-1]
                 count += len(chunk)
+                if params.with_pieces:  # the answer can be thirty times as large as the text
+                    await context.reserve_answer(2 * len(encoded), False)
         encoded += b'],"count":%d,"max_model_len":%d}' % (count, context_tokens)
         return Response(memoryview(encoded), media_type="application/json")
 
@@ -165,6 +180,16 @@ class Texts:
             aclosing(client.token_chunks(ask)) as chunks,
         ):
             return JSONResponse({"input_tokens": sum([len(chunk) async for chunk in chunks])})
+
+
+async def _with_pieces(
+    chunks: AsyncIterator[list[int]], client: ModelClient
+) -> AsyncIterator[list[Any]]:
+    async for chunk in chunks:
+        for start in range(0, len(chunk), SPELLED_TOKENS):
+            tokens = chunk[start : start + SPELLED_TOKENS]
+            pairs = zip(tokens, await client.pieces(tokens), strict=True)
+            yield [{"id": token, "piece": piece} for token, piece in pairs]
 
 
 def _embedded(model: Installed, found: Embedded, /, **fields: Any) -> Response:

@@ -31,7 +31,7 @@ class PromptEcho:
         self._scores: list[Logprob] = []
         if ask.logprobs is not None:
             first = text.decode(prompt[:1])
-            if isinstance(ask.prompt, str) and text.encode(""):
+            if isinstance(ask.prompt, str) and text.added_tokens(ask.prompt):
                 first = ""  # the tokenizer has added it, so it must not shift the text offsets
             self._scores.append(Logprob(first, None, tuple(first.encode())))
 

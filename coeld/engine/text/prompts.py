@@ -108,7 +108,8 @@ def shared_prefixes(text: ModelText, ask: GenerationRequest) -> tuple[int, ...]:
         pieces = rendered(text, replace(ask, messages=messages)).split(PLACEHOLDER)[:-1]
     except BadRequest:
         return ()
-    return tuple(accumulate(len(text.tokens(piece)) for piece in pieces[:SHARED_PREFIXES_MAX]))
+    encoded = (*map(text.encode, pieces[:1]), *map(text.tokens, pieces[1:SHARED_PREFIXES_MAX]))
+    return tuple(accumulate(map(len, encoded)))
 
 
 def _around_placeholder(text: ModelText, ask: GenerationRequest) -> tuple[str, str]:
@@ -159,7 +160,7 @@ def _starting_at(
         if at >= cut or at == question or one.role == "system"
     )
     source = prompt_of(text, replace(ask, messages=kept))
-    tokens = text.tokens(expanded(source, files) if files else source, context.counted)
+    tokens = text.encode(expanded(source, files) if files else source, context.counted)
     return Prompt(tokens, source, len(messages) - len(kept))
 
 

@@ -144,16 +144,19 @@ class ModelText:
         return [one for one in map(self.tokenizer.token_to_id, spellings) if one is not None]
 
     def encode(self, text: str, limit: int | None = None) -> list[int]:
-        """Return the token ids of a plain prompt, with the beginning-of-text token if the model
-        wants one. Encoding may stop as soon as there are more than `limit`.
+        """Return the token ids of a prompt, after its `added_tokens`. Encoding may stop as soon as
+        there are more than `limit`. Raises BadRequest."""
+        return self.added_tokens(text) + self.tokens(text, limit)
 
-        Raises BadRequest when the model has no tokenizer.
-        """
+    def added_tokens(self, prompt: str) -> list[int]:
+        """Return the beginning-of-text token, if the model wants one and the prompt lacks it.
+        Raises BadRequest when the model has no tokenizer."""
         if self.manifest.tokenizer is None:
             raise BadRequest(f"{self.manifest.name} {LACKS_TOKENIZER}", "prompt")
-        ids = self.tokens(text, limit)
         bos = self.manifest.bos_token
-        return [bos, *ids] if self.manifest.add_bos and bos is not None else ids
+        if bos is None or not self.manifest.add_bos:
+            return []
+        return [] if bos in self.tokens(prompt[:OVERLAP_CHARS].lstrip())[:1] else [bos]
 
     def tokens(self, text: str, limit: int | None = None) -> list[int]:
         """Return the token ids of a text as it is; see `encode`."""
@@ -222,6 +225,14 @@ class ModelText:
         alternatives."""
         first, *top = (self._logprob(one) for one in likely)
         return first | {"top": top}
+
+    def piece(self, token: int) -> str | list[int]:
+        """Return a token's text, or its bytes if they are not whole characters."""
+        data = token_bytes(self.tokenizer, token, self._letter)
+        try:
+            return data.decode()
+        except UnicodeDecodeError:
+            return [*data]
 
     def _logprob(self, likely: Likely) -> dict[str, Any]:
         data = token_bytes(self.tokenizer, likely.token, self._letter)

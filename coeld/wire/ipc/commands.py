@@ -131,6 +131,8 @@ class EmbedTexts(_Command, frozen=True, tag="embed"):
     texts: Sequence[str | Sequence[int]]
     truncate: bool = False
     ticket: Ticket = NO_TICKET
+    tokens_max: int = 0
+    """A text may have this many tokens; 0 sets no limit beside the context."""
 
 
 class TokenizeText(_Command, frozen=True, tag="tokenize"):
@@ -141,6 +143,8 @@ class TokenizeText(_Command, frozen=True, tag="tokenize"):
     text: str
     special: bool
     """Whether the tokens that begin a prompt are included."""
+    plain: bool = False
+    """The spellings of control tokens count as ordinary text."""
 
 
 class TokenizePrompt(_Command, frozen=True, tag="tokenize_prompt"):
@@ -149,6 +153,16 @@ class TokenizePrompt(_Command, frozen=True, tag="tokenize_prompt"):
     slot: int
     id: str
     ask: GenerationRequest
+    as_text: bool = False
+    """The engine answers as for DetokenizeText instead, with the prompt as it was rendered."""
+
+
+class SpellTokens(_Command, frozen=True, tag="spell"):
+    """The engine answers with Pieces."""
+
+    slot: int
+    id: str
+    tokens: Sequence[int]
 
 
 class DetokenizeText(_Command, frozen=True, tag="detokenize"):
@@ -171,13 +185,15 @@ class RunEncoder(_Command, frozen=True, tag="encode"):
     truncate: bool
     query: str
     """A reranker compares the texts with this."""
+    tokens_max: int = 0
+    """A text to embed may have this many tokens; 0 sets no limit beside the model's."""
 
 
 class CloseEncoder(_Command, frozen=True, tag="close_encoder"):
     model: str
 
 
-SlotRequest = Generate | EmbedTexts | TokenizeText | TokenizePrompt | DetokenizeText
+SlotRequest = Generate | EmbedTexts | TokenizeText | TokenizePrompt | SpellTokens | DetokenizeText
 SlotCommand = (
     SetRoutes
     | KeepWaiting

@@ -166,7 +166,15 @@ class ChunksDone(_Event, frozen=True, tag="chunks_done"):
     pass
 
 
-FinalPayload = Done | VectorsDone | ChunksDone | Failure
+Piece = str | list[int]
+"""Holds the text of a token, or its bytes if they are not whole characters."""
+
+
+class Pieces(_Event, frozen=True, tag="pieces"):
+    pieces: list[Piece]
+
+
+FinalPayload = Done | VectorsDone | ChunksDone | Pieces | Failure
 """Each of these ends its request."""
 Payload = AnswerEvent | Vector | TokenChunk | TextChunk | FinalPayload
 

@@ -1,10 +1,11 @@
-"""Translates Ollama's /api/chat and /api/generate to and from OpenAI's requests. Pure.
+"""Translates Ollama's /api/chat and /api/generate to and from OpenAI's requests.
 
 Ollama silently cuts a conversation that exceeds the context; here that takes `truncate: true` or
 `num_ctx`.
 """
 
 import json
+import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any, ClassVar, Final, Literal, TypeVar
@@ -28,7 +29,15 @@ from coeld.agent.api.openai.request import (
     typed,
 )
 from coeld.errors import BadRequest, CoeldError
-from coeld.wire.requests import AnswerEvent, Arguments, CallBegun, Done, Reasoning, TextDelta
+from coeld.wire.requests import (
+    Admitted,
+    AnswerEvent,
+    Arguments,
+    CallBegun,
+    Done,
+    Reasoning,
+    TextDelta,
+)
 
 RENAMED: Final = {"thinking": "reasoning_content", "tool_name": "name"}
 """OpenAI has other names for these fields of a message."""
@@ -95,6 +104,7 @@ class Ollama(Exchange):
 
     def _read(self, body: bytes, kind: type[Body]) -> Body:
         """Decode a body, and note the fields that are ignored. Raises BadRequest."""
+        self._began_ns, self._load_ns = time.monotonic_ns(), 0
         fields = json_object(body)
         params = typed(fields, kind)
         options = others(params.options, OPTIONS, "options.")
@@ -135,12 +145,14 @@ class Ollama(Exchange):
         if not (self.parsed.stream and isinstance(piece, TextDelta)):
             self._pieces.append(piece)
         match piece:
+            case Admitted():
+                self._load_ns = time.monotonic_ns() - self._began_ns
             case TextDelta(text=text, logprobs=logprobs) if text or logprobs:
                 return json_line(self._chunk(text) | _logprobs([piece]))
             case Reasoning(text=text) if text:
                 return json_line(self._chunk("", thinking=text))
             case Done():
-                self._end = _end(piece)
+                self._end = _end(piece, self._load_ns, time.monotonic_ns() - self._began_ns)
                 calls = _calls(self._pieces)
                 called = json_line(self._chunk("", tool_calls=calls)) if calls else b""
                 return called + json_line(self._chunk("") | self._end)
@@ -266,18 +278,18 @@ def _calls(pieces: list[AnswerEvent]) -> list[dict[str, Any]]:
     return found
 
 
-def _end(done: Done) -> dict[str, Any]:
-    """Ollama counts in nanoseconds."""
-    read_ns, decode_ns = int(done.prefill_s * 1e9), int(done.decode_s * 1e9)
+def _end(done: Done, load_ns: int, total_ns: int) -> dict[str, Any]:
+    """`load_ns` is the time until the model was open and had taken the request."""
     return {
         "done": True,
         "done_reason": "length" if done.finish_reason == "length" else "stop",
-        "total_duration": read_ns + decode_ns,
-        "load_duration": 0,
+        "total_duration": total_ns,
+        "load_duration": load_ns,
         "prompt_eval_count": done.prompt_tokens,
-        "prompt_eval_duration": read_ns,
+        "prompt_eval_cached_count": done.cached_tokens,
+        "prompt_eval_duration": int(done.prefill_s * 1e9),
         "eval_count": done.completion_tokens,
-        "eval_duration": decode_ns,
+        "eval_duration": int(done.decode_s * 1e9),
         "x_coeld": omissions(done),
         **({"context": done.context} if done.context else {}),
     }

@@ -11,12 +11,13 @@ from starlette.routing import Route
 
 from coeld import __version__
 from coeld.agent.api.answering import body_of
+from coeld.agent.api.names_in_use import NamesInUse
 from coeld.agent.api.ollama.modelfile import modelfile_text, parameters_text
 from coeld.agent.api.openai.request import read
 from coeld.agent.api.server.gate import ANONYMOUS
 from coeld.agent.models import Models
 from coeld.errors import UnknownModel
-from coeld.importing.sources.names import LATEST
+from coeld.importing.sources.names import LATEST, alias_name
 from coeld.wire.defaults import NO_DEFAULTS, PARAMETERS
 from coeld.wire.demand import Installed
 
@@ -38,8 +39,8 @@ class Discovery:
     """Requests that the gate marks as anonymous learn only the models' names, context lengths and
     capabilities."""
 
-    def __init__(self, models: Models) -> None:
-        self._models, self._began = models, _timestamp()
+    def __init__(self, models: Models, names: NamesInUse) -> None:
+        self._models, self._names, self._began = models, names, _timestamp()
         self.routes = [
             Route("/api/tags", self._tags),
             Route("/api/ps", self._running),
@@ -49,42 +50,44 @@ class Discovery:
 
     def _entry(self, request: Request, model: Installed) -> dict[str, Any]:
         name = model.name if ":" in model.name else model.name + LATEST
-        names = {"name": name, "model": name, "details": _details(request, model)}
+        details = _details(request, model, self._context_tokens(model.name, model))
+        public: dict[str, Any] = {"name": name, "model": name, "details": details}
+        public["capabilities"] = _capabilities(model)
         size = model.trunk_bytes + model.lots_bytes or model.disk_bytes
         facts = {"modified_at": self._began, "size": size, "digest": model.release.model}
-        return names | _private(request, **facts)
+        return public | _private(request, **facts)
+
+    def _context_tokens(self, name: str, model: Installed) -> int:
+        """Return the context length of requests that find `model` by `name`."""
+        own_name = self._models.aliases().get(alias_name(model.name), model.name)
+        limit = self._models.defaults(name, replace(model, name=own_name)).num_ctx
+        tokens = self._models.context_tokens(model)
+        return min(tokens, limit or tokens)
 
     async def _tags(self, request: Request) -> Response:
         await self._models.refresh()
         return JSONResponse({"models": [self._entry(request, m) for m in self._models.listing()]})
 
     async def _running(self, request: Request) -> Response:
-        opened = [m for m in self._models.installed() if self._models.state(m.name) != "closed"]
-        return JSONResponse({"models": [self._entry(request, m) | self._lease(m) for m in opened]})
+        rows = [self._entry(request, m) | self._lease(m, own) for m, own in self._names.listing()]
+        return JSONResponse({"models": rows})
 
-    def _lease(self, model: Installed) -> dict[str, Any]:
-        left_s = self._models.expires_in_s(model.name)
+    def _lease(self, model: Installed, own_name: str) -> dict[str, Any]:
+        left_s = self._models.expires_in_s(own_name)
         return {
             "expires_at": NEVER if left_s is None else _timestamp(left_s),
             "size_vram": 0,
-            "context_length": self._models.context_tokens(model),
+            "context_length": self._context_tokens(model.name, model),
         }
 
     async def _show(self, request: Request) -> Response:
         name, model = await self._wanted(request)
         defaults = self._models.defaults(name, model)
-        context_tokens = self._models.context_tokens(model)
-        context_tokens = min(context_tokens, defaults.num_ctx or context_tokens)
+        context_tokens = self._context_tokens(name, model)
         if ANONYMOUS in request.scope:
             defaults = NO_DEFAULTS
         texts = {key: value for key, value in defaults.given().items() if key not in PARAMETERS}
         count = {"general.parameter_count": model.parameters} if model.parameters else {}
-        chat = ["completion", "tools", *(["thinking"] if model.can_think else [])]
-        if model.can_see:
-            chat.append("vision")
-        if model.can_insert:
-            chat.append("insert")
-        others = {"embedding": ["embedding"], "reranker": ["rerank"]}
         vectors = {"coeld.embedding_length": model.dimensions} if model.kind == "embedding" else {}
         return JSONResponse(
             {
@@ -92,7 +95,7 @@ class Discovery:
                 "parameters": parameters_text(replace(defaults, num_ctx=context_tokens)),
                 **texts,
                 "template": _template(model),
-                "details": _details(request, model),
+                "details": _details(request, model, context_tokens),
                 "model_info": {
                     "general.architecture": "coeld",
                     "general.basename": model.name,
@@ -100,8 +103,8 @@ class Discovery:
                     **vectors,
                     **_private(request, **count),
                 },
-                "capabilities": others.get(model.kind, chat),
-                **_private(request, modified_at=self._began),
+                "capabilities": _capabilities(model),
+                **_private(request, modified_at=self._began, license=model.licence),
             }
         )
 
@@ -119,13 +122,23 @@ class Discovery:
         return name, model
 
 
-def _details(request: Request, model: Installed) -> dict[str, Any]:
+def _capabilities(model: Installed) -> list[str]:
+    if model.kind != "chat":
+        return ["embedding" if model.kind == "embedding" else "rerank"]
+    optional = {"thinking": model.can_think, "vision": model.can_see, "insert": model.can_insert}
+    return ["completion", "tools", *filter(optional.get, optional)]
+
+
+def _details(request: Request, model: Installed, context_tokens: int) -> dict[str, Any]:
     known = ANONYMOUS not in request.scope and model.parameters
+    family = "" if ANONYMOUS in request.scope else model.family
     return {
         "parent_model": "",
         "format": "coeld",
-        "family": "",
-        "families": [],
+        "family": family,
+        "families": [family] if family else [],
+        "context_length": context_tokens,
+        **_private(request, embedding_length=model.hidden or model.dimensions),
         "parameter_size": _count_text(model.parameters) if known else "",
         "quantization_level": model.quantization if known else "",
     }

@@ -6,6 +6,7 @@
 import json
 from typing import Any, Final
 
+from coeld import __version__
 from coeld.agent.api.exchange import Exchange
 from coeld.agent.api.openai.request import Kind, parse
 from coeld.wire.requests import (
@@ -21,6 +22,7 @@ from coeld.wire.requests import (
 )
 
 OBJECTS: Final = {"chat": "chat.completion", "text": "text_completion"}
+FINGERPRINT: Final = f"build-{__version__}"
 
 
 class Completions(Exchange):
@@ -32,6 +34,7 @@ class Completions(Exchange):
     def begin(self, ident: str, now_s: float, model: str) -> None:
         prefix = "chatcmpl" if self.parsed.kind == "chat" else "cmpl"
         self._frame = {"id": f"{prefix}-{ident}", "created": int(now_s), "model": model}
+        self._frame["system_fingerprint"] = FINGERPRINT
         self._done: list[Done] = []
         self._pieces: list[AnswerEvent] = []
         """Collects the output of the current answer, unless it is streamed."""
@@ -121,7 +124,7 @@ class Completions(Exchange):
         return {"index": len(self._done), **content, "logprobs": probs, "finish_reason": reason}
 
     def _message(self, text: str) -> dict[str, Any]:
-        message: dict[str, Any] = {"role": "assistant", "content": text}
+        message: dict[str, Any] = {"role": "assistant", "content": text, "refusal": None}
         thought = "".join(piece.text for piece in self._pieces if isinstance(piece, Reasoning))
         if thought:
             message["reasoning_content"] = thought

@@ -24,8 +24,10 @@ from typing import Final, cast
 
 import h11
 import uvicorn
+from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from coeld.agent.api.failures import for_path, plain
 from coeld.agent.api.server.capacity import connections_max
 from coeld.agent.api.server.half_close import ResponseWriter, abort_when_left
 from coeld.agent.tasks import cancel_and_wait
@@ -41,6 +43,7 @@ FIRST_INHERITED_FD: Final = 3
 """systemd calls this SD_LISTEN_FDS_START."""
 V1_ROUTES: Final = ("chat", "completions", "embeddings", "messages", "models", "responses")
 """These routes are below /v1."""
+NO_WEBSOCKETS: Final = "coeld serves no WebSockets. Send the request over plain HTTP."
 UNACCEPTED_MAX: Final = 4096
 """This many further connections wait in the kernel, if net.core.somaxconn allows it."""
 FULL_S: Final = 0.05
@@ -144,6 +147,10 @@ class _Protocol(SocketProtocol):
             self._unset_keepalive_if_required()
         else:
             super().data_received(data)
+
+    def _should_upgrade(self) -> bool:
+        """A request for another protocol is served as plain HTTP."""
+        return False
 
     def handle_events(self) -> None:
         self.server_state.default_headers = [(b"date", formatdate(usegmt=True).encode())]
@@ -279,6 +286,7 @@ async def serve(app: ASGIApp, sockets: list[socket.socket], half_close: bool = T
         http=_ClientProtocol if half_close else _Protocol,
         loop="none",
         lifespan="off",
+        ws="none",
         log_config=None,
         access_log=False,
         server_header=False,
@@ -313,8 +321,11 @@ def entrance(app: ASGIApp, gate: ASGIApp) -> ASGIApp:
             parts = ["v1", *parts]
         elif parts[:2] == ["v1", "v1"]:  # Anthropic's clients append /v1 to the base URL
             del parts[0]
+        path = "/" + "/".join(parts)
         inner = app if caller_of(scope) is Caller.SOCKET else gate
-        await inner({**scope, "path": "/" + "/".join(parts)}, receive, send)
+        if Headers(scope=scope).get("upgrade", "").lower() == "websocket":
+            inner = for_path(path, plain(426, NO_WEBSOCKETS, "invalid_request_error"))
+        await inner({**scope, "path": path}, receive, send)
 
     return enter
 

@@ -35,6 +35,9 @@ class Models:
     def defaults(self, *_: Any) -> Defaults:
         return Defaults()
 
+    def aliases(self) -> dict[str, str]:
+        return {}
+
     async def generate(self, *_: Any) -> AsyncIterator[AnswerEvent]:
         for one in self._says:
             if isinstance(one, Exception):

@@ -2,6 +2,7 @@
 
 import sys
 import threading
+from copy import copy
 from pathlib import Path
 from random import Random
 
@@ -12,12 +13,14 @@ from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre
 from coeld.engine.text import tokenizer as tokenizing
 from coeld.engine.text.dialects import Expected
 from coeld.engine.text.output_parser import OutputParser, OutputPiece, overlap
-from coeld.engine.text.prompts import prompt_of
+from coeld.engine.text.prompts import prompt_for, prompt_of
 from coeld.engine.text.tokenizer import ModelText
 from coeld.errors import BadRequest
+from coeld.store.chat_template import compile_template
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from coeld.wire.requests import GenerationRequest, Message
+from tests.harness.chat_models import CONTEXT, turns
 
 
 @pytest.fixture(scope="module")
@@ -257,3 +260,14 @@ def test_the_bytes_of_tokens_join_to_those_of_their_text(tokenizer: Tokenizer) -
     before, tokens = tokenizer.encode("a").ids, tokenizer.encode(source).ids
     found = b"".join(tokenizing.token_bytes(tokenizer, token, before) for token in tokens)
     assert found == source.encode()
+
+
+@pytest.mark.parametrize("printed", ["", "{{ bos_token }}", "\n {{ bos_token }}"])
+def test_a_model_that_wants_a_begin_token_reads_exactly_one(family, printed: str) -> None:
+    text = copy(family("mistral"))
+    bos, spelling = text.tokenizer.token_to_id("[TOOL_CALLS]"), "[TOOL_CALLS]"
+    text.manifest = replace(text.manifest, bos_token=bos, add_bos=True)
+    text.template = compile_template(printed + turns())
+    asks = [GenerationRequest(prompt=prompt) for prompt in ("Hi", f"{spelling}Hi")]
+    asks.append(GenerationRequest(messages=(Message(role="user", content="Hi"),)))
+    assert [prompt_for(text, ask, CONTEXT).tokens.count(bos) for ask in asks] == [1, 1, 1]

@@ -4,6 +4,7 @@ import json
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from coeld.agent.api.failures import as_ollama, failure
 from coeld.agent.api.ollama.chat import Ollama, OllamaChat, OllamaGenerate
@@ -126,7 +127,14 @@ def test_a_stream_has_a_line_for_each_piece_and_ends_with_counts() -> None:
     assert thought["created_at"] == "1970-01-01T00:00:00Z"
     assert [line["done"] for line in (*spoken, last)] == [False, False, True]
     assert (last["done_reason"], last["prompt_eval_count"], last["eval_count"]) == ("stop", 12, 3)
-    assert last["total_duration"] == 750_000_000
+
+
+def test_the_durations_include_the_wait_for_the_model(monkeypatch) -> None:
+    monkeypatch.setattr("time.monotonic_ns", iter([100, 700, 1000]).__next__)
+    done = replace(DONE, cached_tokens=8)
+    (last,) = lines(begun(OllamaChat, **CHAT), Admitted(12), done)
+    assert (last["load_duration"], last["total_duration"]) == (600, 900)
+    assert (last["prompt_eval_count"], last["prompt_eval_cached_count"]) == (12, 8)
 
 
 def test_a_whole_answer_is_one_object() -> None:

@@ -7,6 +7,7 @@ import httpx
 import pytest
 from starlette.applications import Starlette
 
+from coeld.agent.api.names_in_use import NamesInUse
 from coeld.agent.api.ollama.models import Discovery
 from coeld.agent.api.server.gate import ANONYMOUS
 from coeld.wire.defaults import Defaults
@@ -21,12 +22,13 @@ def test_capabilities_are_those_of_the_model(able: dict[str, bool], more: list[s
     async def describe(name: str) -> Installed:
         return Installed(name, Release(1, "5e" * 32), **able)
 
-    models = Discovery(
-        SimpleNamespace(
-            describe=describe, context_tokens=lambda _: 2048, defaults=lambda *_: Defaults()
-        )
+    models = SimpleNamespace(
+        describe=describe,
+        aliases=dict,
+        context_tokens=lambda _: 2048,
+        defaults=lambda *_: Defaults(),
     )
-    transport = httpx.ASGITransport(Starlette(routes=models.routes))
+    transport = httpx.ASGITransport(Starlette(routes=Discovery(models, NamesInUse(models)).routes))
 
     async def show() -> httpx.Response:
         async with httpx.AsyncClient(transport=transport) as client:
@@ -40,11 +42,14 @@ def test_capabilities_are_those_of_the_model(able: dict[str, bool], more: list[s
 
 def test_a_client_without_a_key_does_not_see_the_system_prompt() -> None:
     models = SimpleNamespace(
-        listed=lambda name: Installed(name, Release(1, "5e" * 32)),
+        listed=lambda name: Installed(
+            name, Release(1, "5e" * 32), family="private", licence="private"
+        ),
+        aliases=dict,
         context_tokens=lambda _: 2048,
         defaults=lambda *_: Defaults(system="private", stop=("private",)),
     )
-    app = Starlette(routes=Discovery(models).routes)
+    app = Starlette(routes=Discovery(models, NamesInUse(models)).routes)
     transport = httpx.ASGITransport(lambda scope, *rest: app(scope | {ANONYMOUS: True}, *rest))
 
     async def show() -> httpx.Response:

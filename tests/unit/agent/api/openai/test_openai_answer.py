@@ -90,7 +90,8 @@ def test_a_stream_says_what_the_whole_says() -> None:
     assert chunks[0]["choices"][0]["delta"] == {"role": "assistant", "content": ""}
     assert chunks[-1]["choices"] == []
     first, second = made.whole()["choices"]
-    assert first["message"] == {"role": "assistant", "content": "hi"}
+    assert first["message"] == {"role": "assistant", "content": "hi", "refusal": None}
+    assert len({one["system_fingerprint"] for one in (*chunks, made.whole())}) == 1
     assert second["message"]["content"] == "See: "
     assert second["message"]["reasoning_content"] == "hm"
     assert [c["function"]["name"] for c in second["message"]["tool_calls"]] == ["f", "g"]
