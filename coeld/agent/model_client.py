@@ -313,8 +313,8 @@ class ModelClient:
                     )
             case events.MissRateMeasured(exponent=exponent):
                 self.emit(MissesMeasured(exponent))
-            case events.ProtectionChanged(lacks_kv_copies=lacks_kv_copies):
-                self.emit(ProtectionReported(lacks_kv_copies))
+            case events.ProtectionChanged(_, lacks_kv_copies, spill_fault, offloads):
+                self.emit(ProtectionReported(lacks_kv_copies, spill_fault, offloads))
             case events.PruningChanged(state=state):
                 self.emit(PruningReported(state))
             case events.RequestsCounted(counts=counts):

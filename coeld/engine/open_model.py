@@ -22,8 +22,9 @@ from coeld.engine.distributed.waits import WaitTuner
 from coeld.engine.distributed.worker import Worker
 from coeld.engine.drafter import Drafter
 from coeld.engine.memory import disk_cache
-from coeld.engine.memory.budget import context_of, share_memory
+from coeld.engine.memory.budget import context_of, is_survivor, share_memory
 from coeld.engine.memory.checkpoints import cache_for
+from coeld.engine.memory.spill import Spiller
 from coeld.engine.model.draft_head import HeadRunner
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.ngram_rows import check_type
@@ -40,6 +41,7 @@ from coeld.host.heap import give_memory_back
 from coeld.host.memory import read_memory
 from coeld.ids import Lot, NodeId
 from coeld.settings.engine import Backend
+from coeld.sizing.context import SpillFault
 from coeld.sizing.facts import BATCH_TOKENS_MAX, TOKENIZER_PEAK_BYTES
 from coeld.sizing.kv_bits import KvBits, chosen_kv_bits
 from coeld.sizing.lot_sets import LotForm, members
@@ -121,6 +123,11 @@ class OpenModel:
             self.use_gpu("on" if options.gpu == "on" else "auto", options.gpu_memory_mb * 10**6)
         self.use_backend(kernels().backend)
         self._open_disk_cache(options, kernels().name)
+        self.kv.on_open = self._measure_as_survivor
+        if options.kv_copies_on_disk:
+            self.kv.copies.spill = Spiller(
+                self.kv, self._store.root, options.disk_reserve_bytes, self.copier.is_computing
+            )
 
     def _open_disk_cache(self, options: EngineOptions, kernels_name: str) -> None:
         identity = f"{self.manifest.hash} {NUMERICS} {kernels_name}"
@@ -143,6 +150,8 @@ class OpenModel:
         self.peers.close()
         self.gpu.close()
         self.offloader.close()
+        if self.kv.copies.spill:
+            self.kv.copies.spill.close()
         if self.kv.disk:
             self.kv.disk.close(SAVE_S)
 
@@ -165,6 +174,10 @@ class OpenModel:
         tokens, protected = coverage
         token_s = self.scheduler.times.prefill_token_s
         return Protection(tokens, protected, (tokens - protected) * token_s if token_s else None)
+
+    @property
+    def spill_fault(self) -> SpillFault:
+        return self.kv.copies.spill.fault if self.kv.copies.spill else ""
 
     def use_backend(self, backend: Backend) -> None:
         """With "onnxruntime", use its CPU provider from now on, unless a GPU has been chosen.
@@ -212,6 +225,7 @@ class OpenModel:
             self.offloader.budget_bytes = table.budget_bytes
             self.measure_memory()
         if self._options is not None:
+            self._measure_as_survivor()  # before the weights that it takes over are loaded
             self.context = context_of(self.demand, self._options, table.layout)
 
     def load(self, lots: Collection[Lot], form: LotForm = LotForm.RESIDENT) -> None:
@@ -281,8 +295,13 @@ class OpenModel:
         budget_is_set = options is not None and options.budget_mb > 0
         self.offloader.encoder_bytes = self.text.images.encoder.bytes if budget_is_set else 0
         kv_setting_bytes = options.kv_cache_mb * 1_000_000 if options else 0
-        share_memory(self.kv, self.offloader, self.manifest, self.mapped_bytes, kv_setting_bytes)
+        parts, survives = (self.kv, self.offloader), is_survivor(self.kv, self.board.table)
+        share_memory(*parts, self.manifest, self.mapped_bytes, kv_setting_bytes, survives)
         self.gpu.maintain()
+
+    def _measure_as_survivor(self) -> None:
+        if is_survivor(self.kv, self.board.table):
+            self.measure_memory()
 
     @property
     def weights_bytes(self) -> int:

@@ -118,7 +118,7 @@ class EngineSlot:
         self._reported_counts = RequestCounts()
         self._reported_gpu = GpuStatus()
         self._reported_backend: BackendStatus | None = None
-        self._lacks_kv_copies = False
+        self._reported_protection = ProtectionChanged(index, False)
         self._informed: set[NodeId] = set()
         """These members have been sent all that is recalled of conversations."""
         self._share_by_s = 0.0
@@ -384,12 +384,15 @@ class EngineSlot:
             self._send(RequestsCounted(self._index, added))
 
     def _report_protection(self) -> None:
-        model = self.model
-        protection = model.protection if model and self.has_requests else None
-        lacks_copies = protection is not None and protection.lacks_copies
-        if lacks_copies != self._lacks_kv_copies:
-            self._lacks_kv_copies = lacks_copies
-            self._send(ProtectionChanged(self._index, lacks_copies))
+        now = ProtectionChanged(self._index, False)
+        if model := self.model:
+            protection = model.protection if self.has_requests else None
+            lacks_copies = protection is not None and protection.lacks_copies
+            fault, offloading = model.spill_fault, model.offloader.offloading
+            now = ProtectionChanged(self._index, lacks_copies, fault, offloading)
+        if now != self._reported_protection:
+            self._reported_protection = now
+            self._send(now)
 
     def _report_backend(self, model: OpenModel) -> None:
         status = model.gpu.status

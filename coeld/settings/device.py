@@ -20,9 +20,10 @@ class DeviceSettings(Struct, frozen=True):
     $STATE_DIRECTORY/store under systemd, else ~/.local/share/coeld/store. For the service, run
     `sudo coeld service install` after changing it."""
     disk_free_mb: Megabytes = 2000
-    """Megabytes (10^6 bytes) that imports, downloads and the disk cache leave free, for keys, logs
-    and other programs. With less free, the verdict is `degraded`. While twice as much is free, this
-    device also stores weights that it does not serve, as a copy in case other devices fail."""
+    """Megabytes (10^6 bytes) that imports, downloads and KV caches on disk leave free, for keys,
+    logs and other programs. With less free, the verdict is `degraded`. While twice as much is
+    free, this device also stores weights that it does not serve, as a copy in case other devices
+    fail."""
     battery_percent: Annotated[int, Meta(ge=0, le=100)] = 30
     """On a battery with less charge than this, the device takes only parts that no other can hold.
     Higher spares the battery more. 0 = never spare it."""

@@ -33,6 +33,10 @@ class EngineSettings(Struct, frozen=True):
     """Megabytes (10^6 bytes) that the KV cache may take, cached prefixes included. 0 = the memory
     that the weights leave free; prefixes that no request uses get a quarter of all memory at
     most."""
+    kv_copies_on_disk: bool = True
+    """Copies of other devices' KV caches that find no memory go to the store's disk, encrypted and
+    only until the engine ends. false = never write them: after a failure, the rest of a long
+    conversation is then prefilled again."""
     prefix_cache_disk_mb: Megabytes = 0
     """Megabytes (10^6 bytes) in the state directory for the KV cache of prompts, so that it
     survives a restart. As many are written per day on average at most, and up to twice that on

@@ -1,7 +1,7 @@
 """Counts the memory that a request takes on a device, and so how many tokens it may have. Pure."""
 
 from bisect import bisect
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from coeld.sizing.facts import STATES_PER_REQUEST, ModelDemand
 from coeld.sizing.kv_bits import bytes_in
@@ -24,6 +24,12 @@ COPY_PAGES: Final = 2
 be 50 times as large as a page's keys and values."""
 OS_PAGE_BYTES_MAX: Final = 16_384
 """A Raspberry Pi 5 has such pages. Plans assume them, which costs other devices about 1 %."""
+SURVIVOR_SHARE: Final = 0.75
+"""While a device is away, the KV cache of another may take this share of the memory that it has
+together with the experts. Experts that no longer fit are read from disk."""
+
+SpillFault = Literal["", "full", "failing", "slow"]
+"""States why a disk does not take the KV copies that find no memory."""
 
 
 class CacheShare(NamedTuple):

@@ -7,6 +7,7 @@ clocks. Effects are values too, and one place in the agent performs them.
 from msgspec import Struct
 
 from coeld.ids import Lot, ModelHash, NodeId
+from coeld.sizing.context import SpillFault
 from coeld.sizing.facts import ModelDemand, Resources
 from coeld.sizing.lot_sets import LotForm
 from coeld.wire.demand import Install, Installed
@@ -154,7 +155,9 @@ class MissesMeasured(SlotEvent, frozen=True):
 
 class ProtectionReported(SlotEvent, frozen=True):
     lacks_kv_copies: bool
-    """See `ModelRecord.lacks_kv_copies`."""
+    spill_fault: SpillFault = ""
+    offloading: bool = False
+    """`ModelRecord` explains these three."""
 
 
 class TableChecked(SlotEvent, frozen=True):

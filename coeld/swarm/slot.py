@@ -357,8 +357,9 @@ class Slot:
                 self.advertise(updated(self.record, table=holding))
             case PruningReported(state) if self.placement:
                 self.advertise(updated(self.record, pruning=state), urgent=bool(state.schedules))
-            case ProtectionReported(lacks_kv_copies):
-                self.advertise(updated(self.record, lacks_kv_copies=lacks_kv_copies), urgent=False)
+            case ProtectionReported(lacks_kv_copies, spill_fault, offloads):
+                new = updated(self.record, lacks_kv_copies=lacks_kv_copies, spill_fault=spill_fault)
+                self.advertise(updated(new, offloading=offloads), urgent=False)
             case Used():
                 self.rate_meter.count(event, now)
                 self._advertise_rates(now)

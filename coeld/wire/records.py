@@ -29,6 +29,7 @@ from msgspec import Meta, Raw, Struct
 
 from coeld.errors import FrameError
 from coeld.ids import NodeId
+from coeld.sizing.context import SpillFault
 from coeld.sizing.facts import FULL_PACE, UNSHARED, CoreShare, GpuOffer, Pace
 from coeld.sizing.lot_sets import MODEL_LOTS_MAX
 from coeld.wire.demand import COUNTER_MAX as COUNTER_MAX
@@ -49,7 +50,7 @@ from coeld.wire.pruning import NOT_MEASURED, PruningState
 from coeld.wire.rollout import NO_VERSIONS, Versions
 from coeld.wire.workload import NO_REQUESTS, MeasuredDecode, PeriodTotals, Rates, WorkloadSummary
 
-VERSION: Final = 14
+VERSION: Final = 15
 """It also rises with the engines' protocol: a device that cannot compute must not win experts."""
 
 MESSAGE_BYTES_MAX: Final = 256 * 1024
@@ -177,6 +178,9 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     decode: MeasuredDecode | None = None
     lacks_kv_copies: bool = False
     """A request that it coordinates has outgrown the copies of its KV cache. Only displayed."""
+    spill_fault: SpillFault = ""
+    offloading: bool = False
+    """It reads experts from disk because they exceed its memory. Both are only displayed."""
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""

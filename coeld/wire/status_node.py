@@ -5,6 +5,7 @@ from typing import Literal
 from msgspec import Struct, field
 
 from coeld.ids import ModelHash, NodeId
+from coeld.sizing.context import SpillFault
 from coeld.sizing.facts import CoreShare
 from coeld.wire.records import MeasuredLink
 
@@ -87,6 +88,10 @@ class MemberStatus(Struct, kw_only=True):
     opening: bool = False
     lacks_kv_copies: bool = False
     """A request that it coordinates has outgrown the copies of its KV cache."""
+    spill_fault: SpillFault = ""
+    """Its disk does not take the KV copies that find no memory, for this reason."""
+    offloading: bool = False
+    """It reads experts from disk because they exceed its memory."""
     claimed: int
     engine: bool
     """Its engine is running."""

@@ -149,7 +149,17 @@ def test_four_chats_with_granite_outlive_a_hang_and_a_kill(granite_store, tmp_pa
 
 
 @pytest.mark.slow
-def test_every_member_warns_while_a_conversation_is_beyond_its_copies(tmp_path, capsys) -> None:
+@pytest.mark.parametrize(
+    ("settings", "cause"),
+    [
+        ({"engine": {"kv_copies_on_disk": False}}, "engine.kv_copies_on_disk is off"),
+        ({"device": {"disk_free_mb": 10_000_000}}, "has no room for copies"),
+    ],
+    ids=["off", "full"],
+)
+def test_every_member_warns_while_a_conversation_is_beyond_its_copies(
+    tmp_path, capsys, settings, cause
+) -> None:
     def said(device) -> str:
         assert main(["status", "--socket", str(device.socket)]) == 0
         return " ".join(capsys.readouterr().out.split())
@@ -160,6 +170,7 @@ def test_every_member_warns_while_a_conversation_is_beyond_its_copies(tmp_path, 
     with running(store, tmp_path, "tiny", 2, 0.8, 30_000) as devices:
         for device in devices:
             device.set(engine={"kv_cache_mb": 16})
+            device.set(**settings)
         coordinator, entry = roles(devices)
         context = entry.status()["engine"]["context_tokens"]
         prompt = [5] * (context * 6 // 10)
@@ -169,6 +180,6 @@ def test_every_member_warns_while_a_conversation_is_beyond_its_copies(tmp_path, 
         assert warning not in said(entry)
         with closing(answer):
             next(answer)
-            poll(lambda: warning in said(entry), 120)
+            poll(lambda: warning in (text := said(entry)) and cause in text, 120)
             assert "of the latest conversation's" in said(coordinator)
         poll(lambda: warning not in said(entry), 60)

@@ -9,7 +9,8 @@ covers failover, moves, devices that return, and new standbys. A coordinator tha
 model also gets all pages of its own requests.
 
 No pass waits for a copy. One small message is under way at a time, and while this device computes,
-each is followed by a pause of the same length. On a slow link, copies lag.
+each is followed by a pause of the same length. On a slow link, copies lag. So they do
+while a receiver without memory waits for its disk (coeld.engine.memory.spill).
 
 Copying the last page as it grows would save a short replay after a failure, but cost traffic in
 every answer.
@@ -46,6 +47,8 @@ RETRY_S_MAX: Final = 300.0
 """The time doubles up to this while a device keeps missing deadlines, which delays other copies."""
 REPLY_DEADLINES: Final = 3
 """A device must begin its reply within this many call deadlines."""
+SPILL_WAIT_S: Final = 0.25
+"""A device that is making room on its disk gets further copies after this time."""
 END_S: Final = 0.5
 SURVEYS: Final = 3
 """A conversation's copies are counted until this many counts in a row agree."""
@@ -82,6 +85,12 @@ def assignments(fmt: PageFormat, table: RouteTable, me: NodeId) -> dict[NodeId, 
     for node in found.keys() & owned.keys():
         found[node] &= ~(mine & fmt.carried_by(owned[node]))
     return found
+
+
+def _computed(fmt: PageFormat, table: RouteTable, me: NodeId) -> ShardSet:
+    assert table.layout is not None
+    blocks = table.layout.blocks(table.absent) or table.layout.primary
+    return fmt.carried_by(shares(blocks, table.layout.experts).get(me, 0))
 
 
 class Copier:
@@ -129,6 +138,7 @@ class Copier:
         targets = assignments(fmt, table, me)
         assigned = targets.pop(me, 0)
         is_replica = table.layout is None or me in table.layout.replicas
+        self._kv.computed_shards = fmt.all_shards if is_replica else _computed(fmt, table, me)
         with self._lock:
             self._placement, self._targets = placement, targets
             self._assigned = fmt.all_shards if is_replica else assigned
@@ -151,6 +161,10 @@ class Copier:
             elif self._surveys_left:
                 self._survey_due = True
                 self._wake()
+
+    def is_computing(self) -> bool:
+        idle_s = self._local.runner.idle_s
+        return idle_s is not None and idle_s < BUSY_S
 
     def service(self) -> CopyService:
         return CopyService(self._kv, lambda: self._assigned, lambda: self._local.caches_gpu_results)
@@ -218,12 +232,8 @@ class Copier:
             self._thread, self.busy = None, False
         return False
 
-    def _is_computing(self) -> bool:
-        idle_s = self._local.runner.idle_s
-        return idle_s is not None and idle_s < BUSY_S
-
     def _copy(self, backlog: Backlog) -> bool:
-        """Apply the rule to one conversation. Return False if its turn has ended first."""
+        """Apply the rule to one conversation. Return False if it needs another turn."""
         path, targets, assigned = backlog.last.path(), self._targets, self._assigned
         offered = backlog.computed or reduce(or_, (prefix.held for prefix in path))
         wanted = {n: offered if n == backlog.fallback else some for n, some in targets.items()}
@@ -244,7 +254,9 @@ class Copier:
             if (surplus := held & ~assigned) and targets is self._targets:
                 kept = reduce(or_, (each.held[index] & each.assigned for each in remotes), 0)
                 self._kv.drop(prefix, surplus & kept)
-        return True
+        if must_wait := any(remote.is_spilling for remote in remotes):
+            self._closed.wait(SPILL_WAIT_S)
+        return not must_wait
 
     def _drop_obsolete(self, remote: RemoteCopies, path: list[Prefix], backlog: Backlog) -> bool:
         """Drop the copies of replaced checkpoints, and of private pages whose sequence has ended.
@@ -273,7 +285,7 @@ class Copier:
             except PeerError as error:
                 self._failed(remote.node, error)
                 return False
-            if self._is_computing():
+            if self.is_computing():
                 self._closed.wait(min(time.monotonic() - started_s, BUSY_S))
         return True
 
@@ -281,7 +293,7 @@ class Copier:
         fmt = self._kv.formats[kv_bits]
         path = self._kv.copies.path_of(fmt, keys)
         devices = [remote.held for remote in self._list([*self._targets] if path else [], path)]
-        devices.append([prefix.held for prefix in path])
+        devices.append([prefix.held | self._kv.copies.readable(prefix) for prefix in path])
         twice = map(_held_twice, zip(*devices, strict=True))
         found = Coverage(len(keys), PAGE_TOKENS * resumable_pages(fmt, fmt.all_shards, twice))
         with self._lock:

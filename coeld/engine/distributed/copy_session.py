@@ -60,13 +60,16 @@ class RemoteCopies:
             self.portable &= ~fmt.ngram_shard
         self.held = [from_bytes(each) & self.portable for each in listing.held]
         self.assigned = from_bytes(listing.assigned)
+        self.is_spilling = False
+        """The peer has refused the last copy, but will have room soon."""
 
     def store(self, index: int, copy: Copy, gpu: bool) -> bool:
         """Return False if the peer has no room."""
-        stored = self._call(frames.StoreCopy(index, _pack(copy, gpu))).stored
-        if stored:
+        reply = self._call(frames.StoreCopy(index, _pack(copy, gpu)))
+        self.is_spilling = reply.spilling
+        if reply.stored:
             self.held[index] |= copy.shards
-        return stored
+        return reply.stored
 
     def fetch(self, index: int, shards: ShardSet) -> Copy | None:
         """Return None if the peer has evicted any of them meanwhile."""
@@ -104,13 +107,16 @@ class CopyService:
                 data = sparse_array(sent.data.shape, np.uint8)  # unlike the heap, it is given back
                 data[:] = sent.data
                 copy = Copy(sent.shards, data, sent.gpu)
-                return PeerReply(stored=kv.store(self._path, index, copy, self._epoch))
+                with kv.copies.lock:
+                    stored, spill = kv.store(self._path, index, copy, self._epoch), kv.copies.spill
+                    spilling = not stored and spill is not None and spill.is_active
+                return PeerReply(stored=stored, spilling=spilling)
             case frames.FetchCopy(index, shards):
                 found = kv.read(self._prefix(index), from_bytes(shards))
                 return PeerReply(copy=_pack(found, self._used_gpu()) if found else None)
             case frames.DropCopies(by_index):
                 for index, shards in by_index.items():
-                    kv.copies.drop(self._prefix(index), from_bytes(shards))
+                    kv.copies.discard(self._prefix(index), from_bytes(shards))
                 return PeerReply()
             case _:
                 assert_never(request)
@@ -124,7 +130,8 @@ class CopyService:
             raise FrameError("pages that do not follow each other")
         if request.idle_s is not None:
             kv.copies.touch(self._path, time.monotonic() - request.idle_s)
-        held = [to_bytes(p.held | (kv.on_disk(p) if request.disk else 0)) for p in self._path]
+        on_disk = kv.on_disk if request.disk else kv.copies.readable
+        held = [to_bytes(prefix.held | on_disk(prefix)) for prefix in self._path]
         return frames.CopyListing(kv.epoch, native.in_use(), held, to_bytes(self._assigned()))
 
     def _prefix(self, index: int) -> Prefix:

@@ -1,9 +1,10 @@
-"""Fetches the KV pages that a rank lacks from the disk cache and other devices, in the background.
+"""Fetches the KV pages that a rank lacks from its disk and from other devices, in the background.
 
-That happens after a restart, after a move that the copier has not caught up with, and when a
-conversation continues on another replica. Only the request that wants the pages waits for them
-(coeld.engine.distributed.opener), and only while they arrive faster than they would be computed.
-The caller checks that deadline, so it holds wherever the fetch's thread is stuck.
+That happens after a restart, after a failure if the copies have spilled to disk, after a move that
+the copier has not caught up with, and when a conversation continues on another replica. Only the
+request that wants the pages waits for them (coeld.engine.distributed.opener), and only while they
+arrive faster than they would be computed. The caller checks that deadline, so it holds wherever the
+fetch's thread is stuck.
 """
 
 import contextlib
@@ -25,14 +26,14 @@ from coeld.engine.memory.page import BlockTable, Copy, Prefix
 from coeld.engine.memory.page_format import ShardSet
 from coeld.errors import Interrupted, PeerError, PeerSlow
 from coeld.ids import NodeId
-from coeld.wire.health import WAIT_S_MAX
+from coeld.wire.health import DISK_STALL_S, WAIT_S_MAX
 
 START_DEADLINES_MIN: Final = 0.2
 """However cheap its pages are, a fetch has this share of the call deadline to get going."""
-STALL_SHARE: Final = 0.5
-STALL_DEADLINES_MAX: Final = 10
-"""A fetch may stall for that share of the time to compute its pages: at least one call deadline,
-and at most this many."""
+LISTING_SHARE: Final = 0.25
+LISTING_DEADLINES_MAX: Final = 5
+"""A listing is awaited for that share of the time to compute the pages, and at most this many call
+deadlines. It needs no disk, and most find nothing."""
 LEFT_OUT_S: Final = 10.0
 """A device is not asked for this long after it has missed a deadline."""
 log = logging.getLogger(__name__)
@@ -47,11 +48,11 @@ class PageSource(Protocol):
 
 
 class DiskPages:
-    """Implements PageSource for this device's disk cache."""
+    """Implements PageSource for this device's disk, and for the copies that may move there."""
 
     def __init__(self, kv: KVCache, path: Sequence[Prefix]) -> None:
         self._kv, self._path = kv, path
-        self.held = [*map(kv.on_disk, path)]
+        self.held = [prefix.held | kv.on_disk(prefix) for prefix in path]
 
     def fetch(self, index: int, shards: ShardSet) -> Copy | None:
         return self._kv.read(self._path[index], shards)
@@ -108,7 +109,8 @@ class Fetcher:
                 peer.hang_up()
 
     def _is_on_disk(self, opened: BlockTable, keys: list[int]) -> bool:
-        path = self.kv.copies.path_of(opened.share.format, keys) if self.kv.disk else []
+        has_any = self.kv.disk or self.kv.copies.spilled_bytes
+        path = self.kv.copies.path_of(opened.share.format, keys) if has_any else []
         return any(map(self.kv.on_disk, path[opened.length // PAGE_TOKENS :]))
 
     def _list(self, peer: Peer, path: list[Prefix], due_s: float) -> RemoteCopies:
@@ -176,14 +178,21 @@ class PageFetch:
         self._listed.put(None)
 
     def _patience_s(self, found_pages: int) -> float:
-        """Return how long to wait for the first of the pages after these. Listings get half."""
-        deadline_s = self._fetcher.peers.deadline_s
+        """Return how long to wait for the first of the pages after these."""
         compute_s = (len(self._path) - found_pages) * self._page_s
-        return max(START_DEADLINES_MIN * deadline_s, min(compute_s, self._stall_s(compute_s)))
+        least_s = START_DEADLINES_MIN * self._fetcher.peers.deadline_s
+        return max(least_s, min(compute_s, DISK_STALL_S))
 
-    def _stall_s(self, compute_s: float) -> float:
-        deadline_s = self._fetcher.peers.deadline_s
-        return min(max(deadline_s, STALL_SHARE * compute_s), STALL_DEADLINES_MAX * deadline_s)
+    def _listing_due_s(self, found_pages: int) -> float:
+        deadline_s, patience_s = self._fetcher.peers.deadline_s, self._patience_s(found_pages)
+        wait_s = min(max(deadline_s / 2, LISTING_SHARE * patience_s), patience_s / 2)
+        return self._started_s + min(wait_s, LISTING_DEADLINES_MAX * deadline_s)
+
+    def _stall_s(self, found_pages: int) -> float:
+        """Return how long one piece may take. Without the checkpoint at their end, the pages that
+        have been fetched are of no use."""
+        useful_pages = self._cached_pages if self._kv.has_state else found_pages
+        return max(self._fetcher.peers.deadline_s, self._patience_s(useful_pages))
 
     def _run(self, nodes: Sequence[NodeId]) -> None:
         try:
@@ -196,8 +205,7 @@ class PageFetch:
                     self._fetcher.peers.release(self._connections.pop())
 
     def _ask(self, node: NodeId) -> None:
-        due_s = self._started_s + self._patience_s(self._cached_pages) / 2
-        remote = self._fetcher.ask(node, self._path, due_s)
+        remote = self._fetcher.ask(node, self._path, self._listing_due_s(self._cached_pages))
         with self._lock:
             if remote and self._ended:
                 self._fetcher.peers.release(remote.peer)
@@ -215,7 +223,7 @@ class PageFetch:
                 found = self._reach(self._sources(remotes), whole_model=True)
                 if found == len(self._path):
                     break
-                due_s = self._started_s + self._patience_s(max(found, self._cached_pages)) / 2
+                due_s = self._listing_due_s(max(found, self._cached_pages))
                 if remote := self._listed.get(timeout=max(0.0, due_s - time.monotonic())):
                     remotes.append(remote)
         except Empty:
@@ -252,20 +260,21 @@ class PageFetch:
         if pages <= self._cached_pages:
             return
         fmt, path, restorer = self._opened.share.format, self._path[:pages], self._restorer
+        for prefix in path:  # first, because the pages that are fetched could evict these copies
+            with self._lock:
+                self._check_running()
+                restorer.add_local(prefix, pages)
         with self._lock:
-            total_bytes = sum(
-                fmt.packed_bytes(restorer.lacking(p, pages) & ~p.copied) for p in path
-            )
+            total_bytes = sum(fmt.packed_bytes(restorer.lacking(p, pages)) for p in path)
         # The deadline moves with the bytes, up to the time at which they would have been computed.
         compute_s = (pages - self._cached_pages) * self._page_s
         end_s = max(self._due_s, self._started_s + compute_s)
-        left_s, stall_s = end_s - self._due_s, self._stall_s(compute_s)
+        left_s = end_s - self._due_s
         byte_s = left_s / max(1, total_bytes)
         for prefix in path:
             with self._lock:
                 self._check_running()
-                restorer.add_local(prefix, pages)
-                lacking = restorer.lacking(prefix, pages)
+                lacking, stall_s = restorer.lacking(prefix, pages), self._stall_s(prefix.index)
             for source in sources:
                 for some in fmt.split(lacking & source.held[prefix.index], PIECE_BYTES):
                     left_s -= fmt.packed_bytes(some) * byte_s

@@ -49,7 +49,7 @@ from coeld.wire.layout import Blocks, Layer
 from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 31
+VERSION: Final = 32
 """Raise this whenever a message changes."""
 NUMERICS: Final = 6
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""
@@ -291,6 +291,8 @@ class PeerReply(PeerMessage):
     """See Stage.fetch."""
     native: bool = True
     """See Stage.native."""
+    spilling: bool = False
+    """It has not stored a copy, but is making room by writing others to its disk."""
 
 
 StageRequest = Lead | GroupPlan | AddChannel | Open | FetchPages | Forward

@@ -37,7 +37,7 @@ from coeld.engine.distributed.restore import Restorer
 from coeld.engine.distributed.waits import WaitTuner
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.memory.page import BlockTable
-from coeld.engine.memory.page_format import OS_PAGE, Share
+from coeld.engine.memory.page_format import Share
 from coeld.engine.model.experts import ExpertSet, Held
 from coeld.engine.model.graphs import Table
 from coeld.engine.model.ngram_rows import decode_rows
@@ -46,7 +46,7 @@ from coeld.engine.native import structs
 from coeld.engine.native.structs import KernelSegment
 from coeld.engine.offload.offloader import Offloader
 from coeld.engine.watchdog import PROGRESS
-from coeld.errors import CacheFull, Interrupted, PeerError, PeerRefused
+from coeld.errors import Interrupted, PeerError, PeerRefused
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import LotSet, layer_set
 from coeld.wire.layout import StageBlocks, shares
@@ -147,11 +147,10 @@ class Rank:
         self.seal()
         sequences = zip_longest(opening.sequences, opening.limits, opening.tenants)
         for (number, keys), limit, tenant in sequences:
-            if -(-len(keys) // PAGE_TOKENS) * share.kv.bit_count() * OS_PAGE > kv.limit_bytes:
-                raise CacheFull(f"the KV cache is limited to {kv.limit_bytes / 1e6:.0f} MB")
             self._end_fetch(number)
             look_up = partial(kv.open, number, share, keys, self._guest, limit, tenant or 0)
             self._use(table := look_up())
+            kv.admit(table, len(keys))
             cached_pages = table.length // PAGE_TOKENS
             if cached_pages < len(keys) // PAGE_TOKENS:
                 self._unfetched[number] = keys

@@ -1,6 +1,6 @@
 """Fills the pages that a rank lacks from copies.
 
-A standby has its copies in memory, and restores them when it opens a sequence. Copies that are
+A standby restores the copies that it has in memory when it opens a sequence. Copies that are
 anywhere else come through coeld.engine.distributed.fetcher.
 """
 

@@ -14,7 +14,8 @@ a checkpoint is followed by saved inputs without a gap. Checkpoints are taken
 
 Those that no sequence needs are evicted like pages, least recently used first. In a swarm a few
 replaced checkpoints stay for a while: after a loss, all devices go back to the last one whose copy
-had arrived.
+had arrived. Where copies can spill to disk, one of them stays even beyond the limit, so that a
+conversation that fills all memory is still protected.
 
 The state of a sliding-window layer is the keys and values in its window, so a checkpoint spans
 several pages. What lies behind the window and in no checkpoint is evicted before any page.
@@ -39,7 +40,7 @@ from numpy.typing import NDArray
 from coeld.engine.batch import PRIVATE
 from coeld.engine.memory.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.memory.page import BlockTable, Copy, Page, Prefix
-from coeld.engine.memory.page_format import ShardSet, Share
+from coeld.engine.memory.page_format import OS_PAGE, ShardSet, Share
 from coeld.errors import CacheFull, FrameError
 from coeld.sizing.context import COPY_PAGES
 from coeld.sizing.facts import BATCH_TOKENS_MAX
@@ -109,6 +110,8 @@ class CheckpointCache(KVCache):
         self._idle: dict[Page, float] = {}
         """Maps pages with a checkpoint or saved inputs that no sequence holds to the time of their
         release."""
+        self._fallback: Page | None = None
+        """This page has the copied checkpoint that was replaced last."""
 
     def open(
         self,
@@ -167,6 +170,9 @@ class CheckpointCache(KVCache):
             needed = {*replayed, *wanted}
             if not replaced:
                 needed.add(sequence.checkpoint)
+            elif self.is_copied and self.copies.spill and sequence.checkpoint >= 0:
+                page = table.pages[sequence.checkpoint]
+                self._fallback = page if page.sealed & page.format.state_shards else self._fallback
             self._hold(table, needed & {*range(-(-position // PAGE_TOKENS))})
             super().extend(table, position, keys)
             self._hold(table, needed)
@@ -289,8 +295,14 @@ class CheckpointCache(KVCache):
         if what & KEEP_INPUTS:
             self._free_saved(page)
 
+    def _counted_bytes(self) -> int:
+        page = self._fallback
+        state = page.resident & page.format.state_mask if page and page in self._idle else 0
+        return super()._counted_bytes() - state.bit_count() * OS_PAGE
+
     def _evict_own(self) -> bool:
-        page = min(self._idle, key=self._idle.__getitem__, default=None)
+        idle = (page for page in self._idle if page is not self._fallback)
+        page = min(idle, key=self._idle.__getitem__, default=None)
         if page is None or self._idle[page] > super()._oldest_s():
             return super()._evict_own()
         del self._idle[page]
@@ -300,6 +312,8 @@ class CheckpointCache(KVCache):
     def _remove(self, page: Page) -> None:
         self._idle.pop(page, None)
         self._holders.pop(page, None)
+        if page is self._fallback:
+            self._fallback = None
         super()._remove(page)
 
 

@@ -20,7 +20,7 @@ import shutil
 import threading
 import time
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import reduce
 from hashlib import sha256
@@ -35,6 +35,7 @@ from coeld.engine.memory.kv_cache import KVCache
 from coeld.engine.memory.page import Copy, Prefix
 from coeld.engine.memory.page_format import ShardSet
 from coeld.store.store import free_bytes
+from coeld.wire.health import DISK_STALL_S
 
 FOLDER: Final = "prefix-cache"
 ALLOWANCE: Final = "allowance"
@@ -42,8 +43,6 @@ DAY_S: Final = 86_400
 CRC_BYTES: Final = 4
 TOUCH_S: Final = 600
 """Times of use are rounded to this, so that most requests write no metadata."""
-STUCK_S: Final = 5.0
-"""While a read takes longer than this, the cache offers nothing."""
 TRIM_PARTS: Final = 16
 """The folder is measured whenever one part in so many of its limit has been written."""
 RESERVE_FACTOR: Final = 1.1
@@ -71,6 +70,25 @@ class _Epoch:
     backlog: dict[Prefix, ShardSet] = field(default_factory=dict)
 
 
+class StallWatch:
+    """Notices a disk that has stalled for so long that nothing should wait for it any more."""
+
+    def __init__(self) -> None:
+        self._began_s: dict[object, float] = {}
+
+    @property
+    def is_stalled(self) -> bool:
+        return any(time.monotonic() - at_s > DISK_STALL_S for at_s in [*self._began_s.values()])
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        self._began_s[mark := object()] = time.monotonic()
+        try:
+            yield
+        finally:
+            del self._began_s[mark]
+
+
 class DiskCache:
     """Keeps at most `bytes_max`, least recently used first out, and writes at most as many per day.
     It is thread-safe. Its own thread runs while there is something to write."""
@@ -88,8 +106,7 @@ class DiskCache:
         self._changed = threading.Condition()
         self._writing = self._closed = self._warned = False
         self._next_notice_s = 0.0
-        self._reads_s: dict[int, float] = {}
-        """Maps the threads that are reading to the time at which they began."""
+        self._stalls = StallWatch()
         self._room_bytes = 0
         """This much may be written before the folder is measured again."""
         self._prepared: _Epoch | None = None
@@ -101,21 +118,14 @@ class DiskCache:
 
     def held(self, prefix: Prefix) -> ShardSet:
         """Return the shards of a page that can be read."""
-        with self._changed:
-            stuck = any(time.monotonic() - at_s > STUCK_S for at_s in self._reads_s.values())
-        return 0 if stuck else _stored(self._epoch, prefix)
+        return 0 if self._stalls.is_stalled else _stored(self._epoch, prefix)
 
     def read(self, prefix: Prefix, shards: ShardSet) -> list[Copy]:
         """Return the intact pieces that have any of these shards. It may block for any time."""
         epoch = self._epoch
         pieces = [some for some in _entry(epoch, prefix).pieces if some & shards]
-        with self._changed:
-            self._reads_s[threading.get_ident()] = time.monotonic()
-        try:
+        with self._stalls.watching():
             return [copy for some in pieces if (copy := self._read(epoch, prefix, some))]
-        finally:
-            with self._changed:
-                del self._reads_s[threading.get_ident()]
 
     def save(self, pages: Mapping[Prefix, ShardSet]) -> None:
         """Write these sealed shards in the background, or mark their files as used."""

@@ -19,19 +19,20 @@ reuse nor the time or memory that it saves tells how much of a guess was right. 
 hold only full pages, and therefore need no tenant.
 """
 
-import errno
 import math
 import mmap
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from typing import Final, Protocol
+from collections.abc import Callable, Sequence
+from functools import reduce
+from operator import or_
+from typing import Final
 
 import numpy as np
 
 from coeld.engine.batch import PRIVATE
-from coeld.engine.memory.copies import COPY_HANDICAP_S, CopyStore
-from coeld.engine.memory.page import BlockTable, Copy, Page, Prefix, sparse
+from coeld.engine.memory.copies import COPY_HANDICAP_S, CopyStore, Disk
+from coeld.engine.memory.page import BlockTable, Copy, Page, Prefix, can_map
 from coeld.engine.memory.page_format import (
     OS_PAGE,
     PageFormat,
@@ -52,17 +53,6 @@ SAVED_PAGES_MIN: Final = 4
 """The pages of a shorter prompt go to the disk cache only when they are used again."""
 
 
-class Disk(Protocol):
-    """Stores pages across restarts; see coeld.engine.memory.disk_cache. Only `read` and `close`
-    may block."""
-
-    def held(self, prefix: Prefix) -> ShardSet: ...
-    def read(self, prefix: Prefix, shards: ShardSet) -> list[Copy]: ...
-    def save(self, pages: Mapping[Prefix, ShardSet]) -> None: ...
-    def advance(self, epoch: int) -> None: ...
-    def close(self, within_s: float) -> None: ...
-
-
 class KVCache:
     """Allocates, finds and evicts pages. It is thread-safe, but a block table belongs to one
     thread."""
@@ -75,6 +65,12 @@ class KVCache:
         self._page_bytes = 0
         self.limit_bytes = self.cached_bytes_max = 1 << 62
         """The first limits all pages; above the second, unpinned pages are evicted."""
+        self.kept_bytes = 0
+        """This much stays cached within `limit_bytes`; see coeld.engine.memory.budget."""
+        self.computed_shards = self.formats[16].all_shards
+        """By its route table, this device computes these."""
+        self.on_open: Callable[[], None] = lambda: None
+        """It is called before a sequence is admitted, and may change the limits."""
         self.disk: Disk | None = None
         self._headroom_bytes = buffer_bytes(manifest.shape)
         """New pages leave this much address space to the rest of the process."""
@@ -98,6 +94,16 @@ class KVCache:
     def bytes(self) -> int:
         return self._page_bytes + self.copies.bytes
 
+    @property
+    def tables(self) -> list[BlockTable]:
+        with self._lock:
+            return [*self._tables]
+
+    @property
+    def needed_shards(self) -> ShardSet:
+        """Return the shards that this device computes, also for a device that has just failed."""
+        return reduce(or_, (each.share.all_shards for each in self.tables), self.computed_shards)
+
     def open(
         self,
         number: int,
@@ -115,6 +121,13 @@ class KVCache:
             if not self._take_cached(table, wanted):
                 break
         return table
+
+    def admit(self, table: BlockTable, tokens: int) -> None:
+        """Raises CacheFull unless so many tokens of an open sequence can ever fit."""
+        table.wanted_pages = -(-tokens // PAGE_TOKENS)
+        self.on_open()
+        if table.wanted_pages * table.share.kv.bit_count() * OS_PAGE > self.limit_bytes:
+            raise CacheFull(f"the KV cache is limited to {self.limit_bytes / 1e6:.0f} MB")
 
     def keep_resumable(self, table: BlockTable, ends: Sequence[int]) -> None:
         """Let other sequences resume shortly before these positions. Without a state they can
@@ -158,13 +171,18 @@ class KVCache:
         self.on_sealed(table, False)
 
     def on_disk(self, prefix: Prefix) -> ShardSet:
-        return self.disk.held(prefix) if self.disk else 0
+        return self.copies.readable(prefix) | (self.disk.held(prefix) if self.disk else 0)
 
     def read(self, prefix: Prefix, shards: ShardSet) -> Copy | None:
         """Pack shards from memory, or else from disk, which may block for any time. Return None if
         any is missing."""
-        stored = self.disk.read(prefix, shards & ~prefix.held) if self.disk else []
-        return self.copies.read(prefix, shards, stored)
+        with self._lock:  # first, because they may move to the disk meanwhile
+            found = [*filter(None, [self.copies.read(prefix, shards & prefix.held)])]
+        for source in self.copies.spill, self.disk:
+            if source and (lacking := shards & ~reduce(or_, (each.shards for each in found), 0)):
+                found += source.read(prefix, lacking)
+        is_exact = len(found) == 1 and found[0].shards == shards
+        return found[0] if is_exact else self.copies.read(prefix, shards, found)
 
     def store(self, path: Sequence[Prefix], index: int, copy: Copy, epoch: int) -> bool:
         """Keep another device's copy of the page `path[index]`. Return False if there is no room:
@@ -173,10 +191,13 @@ class KVCache:
         with self._lock:
             if epoch != self.epoch:
                 return False
-            while self.bytes + copy.bytes > min(self.limit_bytes, self.cached_bytes_max):
-                if min(self._oldest_s(), self.copies.oldest_s()) < before_s:
-                    self._evict()
-                elif not self.copies.evict_last(path[index + 1 :]):
+            while self.excess_bytes(copy.bytes) > 0:
+                if self.copies.bytes + copy.bytes <= self._overdraft_bytes():
+                    break
+                if min(self._oldest_s(), self.copies.oldest_s()) < before_s and self._evict():
+                    continue
+                is_granted = self.copies.start_spilling(path[index])
+                if not (is_granted or self.copies.evict_last(path[index + 1 :])):
                     return False
             self.copies.add(path[index], copy)
         return True
@@ -188,7 +209,7 @@ class KVCache:
             table = self._new_table(opened.number, opened.share, opened.guest, opened.tenant)
             for stop in range(PAGE_TOKENS, len(keys) + 1, PAGE_TOKENS):
                 wanted = keys[stop - PAGE_TOKENS : stop]
-                found = [page for page in _next_pages(table, wanted) if page.keys == wanted]
+                found = [page for page in table.next_pages(wanted) if page.keys == wanted]
                 if not found:
                     break
                 self._pin(table, max(found, key=lambda page: page.prefix is not None))
@@ -228,16 +249,20 @@ class KVCache:
                     self._remove_unused(page)
             for prefix in table.sealed:
                 if ended and prefix.private:
-                    self.copies.drop(prefix, prefix.copied)
+                    self.copies.discard(prefix, prefix.format.all_shards)
         if ended and table.sealed:
             self.on_sealed(table, True)
 
     def trim(self, spare_bytes: int = 0) -> None:
         """Evict until so many bytes are free within the limits, or all pages are pinned."""
         with self._lock:
-            most = min(self.limit_bytes, self.cached_bytes_max) - spare_bytes
-            while self.bytes > most and self._evict():
+            while self.excess_bytes(spare_bytes) > 0 and self._evict():
                 pass
+
+    def excess_bytes(self, spare_bytes: int = 0) -> int:
+        """Return how much must be evicted for so many bytes to be free within the limits."""
+        cached_max = max(self.kept_bytes, self.cached_bytes_max - spare_bytes)
+        return self._counted_bytes() - min(self.limit_bytes - spare_bytes, cached_max)
 
     def expire(self) -> None:
         """Drop the private pages of requests that have not come back."""
@@ -304,15 +329,23 @@ class KVCache:
         page.filled[:, -1] = 0
         self._free(page, page.format.saved, page.format.bytes)
 
+    def _overdraft_bytes(self) -> int:
+        return self.copies.overdraft_bytes(self.limit_bytes)
+
+    def _counted_bytes(self) -> int:
+        return self._page_bytes + max(0, self.copies.bytes - self._overdraft_bytes())
+
     def _oldest_s(self) -> float:
         return next(iter(self._unpinned.values()), math.inf)
 
     def _evict(self) -> bool:
         """Free what was used least recently. Return False if all is in use."""
-        if self.copies.oldest_s() - COPY_HANDICAP_S < self._oldest_s():
+        is_older = self.copies.oldest_s() - COPY_HANDICAP_S < self._oldest_s()
+        if not is_older or self.copies.bytes <= self._overdraft_bytes():
+            return self._evict_own()
+        if not self.copies.start_spilling():
             self.copies.evict_oldest()
-            return True
-        return self._evict_own()
+        return True
 
     def _evict_own(self) -> bool:
         if oldest := next(iter(self._unpinned), None):
@@ -327,7 +360,7 @@ class KVCache:
 
     def _take_cached(self, table: BlockTable, keys: list[int]) -> bool:
         with self._lock:
-            found = [(page.usable(table.share, keys), page) for page in _next_pages(table, keys)]
+            found = [(page.usable(table.share, keys), page) for page in table.next_pages(keys)]
             tokens, page = max(found, key=_preference, default=(0, None))
             if page is None or not tokens:
                 return False
@@ -339,7 +372,7 @@ class KVCache:
     def _page_for(self, table: BlockTable, offset: int, keys: list[int]) -> Page:
         """Return the table's last page, once that has these keys from `offset` on."""
         if offset == 0:
-            found = (page for page in _next_pages(table, keys) if _agree(page.keys, keys))
+            found = (page for page in table.next_pages(keys) if _agree(page.keys, keys))
             page = next(found, None) or self._new_page(
                 table, table.share.order, table.last, keys[:1]
             )
@@ -384,7 +417,7 @@ class KVCache:
     def _map(self, order: ShardOrder, parent: Page | None, keys: list[int]) -> Page:
         """Create a page, evicting others if addresses run out before memory does: a page maps up to
         88 MB, and a Raspberry Pi 4 has 512 GB of addresses. Raises CacheFull."""
-        while not _can_map(order.format.bytes + self._headroom_bytes):
+        while not can_map(order.format.bytes + self._headroom_bytes):
             if not self._unpinned:
                 raise CacheFull(
                     f"the KV cache is out of address space at {self.bytes / 1e6:.0f} MB"
@@ -396,10 +429,10 @@ class KVCache:
         """The last to go are the shards that pinned pages still have of earlier routes."""
         self.trim(size)
         for page in (page for table in self._tables for page in reversed(table.pages)):
-            if self.bytes + size <= self.limit_bytes:
+            if self._counted_bytes() + size <= self.limit_bytes:
                 return
             self._drop_unused(page, page.format.all_shards)
-        if self.bytes + size > self.limit_bytes:
+        if self._counted_bytes() + size > self.limit_bytes:
             raise CacheFull(f"the KV cache is full at {self.bytes / 1e6:.0f} MB")
 
     def _populate(self, page: Page, wanted: int) -> None:
@@ -436,18 +469,6 @@ class KVCache:
         self._page_bytes -= page.bytes
 
 
-def _next_pages(table: BlockTable, keys: list[int]) -> list[Page]:
-    """Return the pages that the table's tenant may use after its last one. It first gains the full
-    pages that have exactly these keys, unless it has one: its later pages follow that one."""
-    children = table.last.children
-    same = [page for page in children if page.keys == keys] if len(keys) == PAGE_TOKENS else []
-    if not any(table.tenant in page.tenants for page in same):
-        for page in same:
-            page.tenants.add(table.tenant)
-            page.creator = -1  # its keys must not change any more
-    return [page for page in children if table.tenant in page.tenants]
-
-
 def _preference(found: tuple[int, Page]) -> tuple[int, bool, int]:
     """Among pages with equally many usable tokens, prefer a sealed one, and then the one whose
     recurrent layers can replay most."""
@@ -458,13 +479,3 @@ def _preference(found: tuple[int, Page]) -> tuple[int, bool, int]:
 
 def _agree(one: list[int], other: list[int]) -> bool:
     return one[: len(other)] == other[: len(one)]
-
-
-def _can_map(size: int) -> bool:
-    try:
-        sparse(size).close()
-    except OSError as error:
-        if error.errno != errno.ENOMEM:
-            raise
-        return False
-    return True

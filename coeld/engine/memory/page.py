@@ -1,11 +1,12 @@
 """Defines the pages of the KV cache, the names that devices share for them, and their copies."""
 
 import contextlib
+import errno
 import math
 import mmap
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -41,6 +42,15 @@ class Copy:
         return whole_pages(self.data.nbytes)
 
 
+class Extent(NamedTuple):
+    """Locates a copy on the disk (coeld.engine.memory.spill_file)."""
+
+    shards: ShardSet
+    offset: int
+    bytes: int
+    gpu: bool
+
+
 @dataclass(slots=True, weakref_slot=True, eq=False, repr=False)
 class Prefix:
     """Names a full page by all keys up to its end, and lists what this device has of it."""
@@ -55,11 +65,17 @@ class Prefix:
     copies: tuple[Copy, ...] = ()
     copied: ShardSet = 0
     """These shards are in `copies`."""
+    extents: tuple[Extent, ...] = ()
+    spilled: ShardSet = 0
+    """These shards are in `extents`."""
 
     @property
     def held(self) -> ShardSet:
-        """Return the shards that this device can give to another."""
+        """Return the shards that this device can give to another from memory."""
         return self.copied | (page.sealed if (page := self.page) else 0)
+
+    def is_in_use(self, since_s: float) -> bool:
+        return self.used_s >= since_s or bool((page := self.page) and page.users)
 
     def path(self) -> list["Prefix"]:
         """Return the prefixes from the first page to this one."""
@@ -139,6 +155,8 @@ class BlockTable:
         self.length = 0
         self.prompt_pages = 0
         """It was opened with the keys of this many full pages."""
+        self.wanted_pages = 0
+        """Its tokens needed this many pages when it was admitted."""
         self.fallback: NodeId | None = None
         """See Opening.fallback."""
         self.sealed: list[Prefix] = []
@@ -149,6 +167,17 @@ class BlockTable:
     @property
     def last(self) -> Page:
         return self.pages[-1] if self.pages else self.root
+
+    def next_pages(self, keys: list[int]) -> list[Page]:
+        """Return the pages that its tenant may use after its last one. The tenant first gains the
+        full pages that have exactly these keys, unless it has one: its later pages follow that."""
+        children = self.last.children
+        same = [page for page in children if page.keys == keys] if len(keys) == PAGE_TOKENS else []
+        if not any(self.tenant in page.tenants for page in same):
+            for page in same:
+                page.tenants.add(self.tenant)
+                page.creator = -1  # its keys must not change any more
+        return [page for page in children if self.tenant in page.tenants]
 
 
 def common_prefix(one: Sequence[int], other: Sequence[int]) -> int:
@@ -162,6 +191,16 @@ def sparse(size: int) -> mmap.mmap:
     with contextlib.suppress(OSError):  # a kernel without huge pages
         pages.madvise(mmap.MADV_NOHUGEPAGE)
     return pages
+
+
+def can_map(size: int) -> bool:
+    try:
+        sparse(size).close()
+    except OSError as error:
+        if error.errno != errno.ENOMEM:
+            raise
+        return False
+    return True
 
 
 def sparse_array(shape: tuple[int, ...], dtype: Any) -> NDArray[Any]:

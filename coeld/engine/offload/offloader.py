@@ -71,6 +71,8 @@ class Offloader:
         self._shared_bytes = UNLIMITED
         """Experts and KV cache have this much memory together."""
         self._kv_bytes = kv_bytes
+        self._kept_bytes = 0
+        """The KV cache comes before the experts with this much."""
         self.measure: Callable[[], None] = lambda: None
         """Measures the memory, and calls `limit`."""
         self._measured_s = float("-inf")
@@ -91,9 +93,22 @@ class Offloader:
         """Return the size of the experts in memory."""
         return self._experts.resident_bytes + self.pool.bytes
 
-    def limit(self, shared_bytes: int) -> int:
-        """Set the memory that experts and KV cache have together, and return the experts' part."""
+    @property
+    def expert_bytes(self) -> int:
+        """Return the size of its experts, in memory or not, except those of cold lots."""
+        return self._experts.held.expert_bytes
+
+    def yieldable_bytes(self, shared_bytes: int) -> int:
+        """Return how much of the memory for experts and KV cache could be without experts."""
+        requantized = self._experts.held.requantized
+        fixed = self.demand.bytes_of(requantized, requantized)
+        return shared_bytes - fixed if self.budget_bytes else 0
+
+    def limit(self, shared_bytes: int, kept_bytes: int = 0) -> int:
+        """Set the memory that experts and KV cache have together, and how much of it the KV cache
+        gets first. Return the experts' usual part."""
         self._shared_bytes, self._measured_s = shared_bytes, time.monotonic()
+        self._kept_bytes = kept_bytes
         self.rebalance()
         owned = self._experts.held.expert_bytes
         return min(owned, shared_bytes // 2) if self.offloading else owned
@@ -179,12 +194,13 @@ class Offloader:
 
     def _fits(self, more: Collection[Lot] = ()) -> bool:
         needed = self._experts.held.expert_bytes + self._experts.stored_bytes(more)
-        measured = self._shared_bytes - (MARGIN_BYTES if self.offloading else 0)
+        measured = self._shared_bytes - self._kept_bytes - (MARGIN_BYTES if self.offloading else 0)
         return needed <= min(self._expert_budget(len(more)), measured)
 
     def _room(self) -> int:
         """Return the bytes that all experts may take."""
-        return max(0, min(self._expert_budget(), self._shared_bytes - self._kv_bytes()))
+        kv_bytes = max(self._kv_bytes(), self._kept_bytes)
+        return max(0, min(self._expert_budget(), self._shared_bytes - kv_bytes))
 
     def _pool_room(self) -> int:
         return max(0, self._room() - self._experts.resident_bytes)

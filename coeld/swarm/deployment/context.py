@@ -3,52 +3,87 @@
 Each device holds the KV cache of its own heads and layers: beside its budget, and in what its share
 leaves of the budget. Standby lots give up at most half of that. The result travels in the layout,
 so it is the same on all devices and changes only with a placement round.
+
+While a holder is away, the next layouts keep its length, because a conversation may have reached
+it. The survivors then offload experts as far as that conversation needs their memory.
 """
+
+from collections.abc import Mapping
 
 from msgspec.structs import replace
 
 from coeld.ids import NodeId
-from coeld.sizing.context import SHARED_TOKENS_MAX, TOKENS_MIN, CacheShare, cache_share
+from coeld.sizing.context import SHARED_TOKENS_MAX, SURVIVOR_SHARE, TOKENS_MIN, cache_share
 from coeld.sizing.facts import buffer_bytes
 from coeld.sizing.lot_sets import LotSet
 from coeld.swarm.deployment.fleet import Fleet
-from coeld.wire.layout import Layout, shares
+from coeld.wire.layout import PARTICIPANTS_MAX, Layout, Standing, shares
 
 
-def with_context(fleet: Fleet, layout: Layout) -> Layout:
-    """Add the context length to a layout, unless a holder has not published its memory."""
+def with_context(fleet: Fleet, layout: Layout, present: Layout | None = None) -> Layout:
+    """Add the context length to a layout that replaces `present`, unless a holder has not published
+    its memory."""
     demand = fleet.demand
     owned = shares(layout.primary, demand.experts) | dict.fromkeys(layout.replicas, demand.all_lots)
-    caches: dict[NodeId, CacheShare] = {}
-    beside_budget: dict[NodeId, int] = {}
-    rooms: dict[NodeId, int] = {}
-    for node, lots in owned.items():
-        device = fleet.devices[node]
-        if not device.cache_bytes:
-            return layout
-        caches[node] = cache_share(demand, lots)
-        # The cache's limit leaves a batch's buffers free, also while a prefill has them in use.
-        margin = buffer_bytes(demand)
-        beside_budget[node] = device.spare_bytes - demand.overhead_bytes(device.asks) - margin
-        room = _room_bytes(fleet, layout, lots, device.memory_bytes, beside_budget[node])
-        rooms[node] = min(room, device.cache_bytes)
+    if not all(fleet.devices[node].cache_bytes for node in owned):
+        return layout
+    caches = {node: cache_share(demand, lots) for node, lots in owned.items()}
+    rooms = {
+        node: min(_room_bytes(fleet, layout, node, lots), fleet.devices[node].cache_bytes)
+        for node, lots in owned.items()
+    }
 
-    def longest_request(kv_bits: int) -> int:
+    def longest_request(rooms: Mapping[NodeId, int], kv_bits: int) -> int:
         fitting = min(caches[node]._replace(kv_bits=kv_bits).tokens(rooms[node]) for node in owned)
         return min(max(fitting, TOKENS_MIN), demand.context_max, SHARED_TOKENS_MAX)
 
-    longest = {bits: longest_request(bits) for bits in (16, 8)}
+    longest = {bits: longest_request(rooms, bits) for bits in (16, 8)}
     reserved = []
     for node in owned:
         # Any device may ask for either precision.
         needed = max(caches[node]._replace(kv_bits=bits).bytes(n) for bits, n in longest.items())
-        reserved.append((node, max(0, min(needed, rooms[node]) - beside_budget[node])))
-    return replace(layout, context_tokens=(longest[16], longest[8]), cache_bytes=tuple(reserved))
+        reserved.append((node, max(0, min(needed, rooms[node]) - _beside_budget(fleet, node))))
+    layout = replace(layout, context_tokens=(longest[16], longest[8]), cache_bytes=tuple(reserved))
+    if present is None or not (away := _away(fleet, present)):
+        return layout
+    rooms = {node: survivor_room_bytes(fleet, layout, node, lots) for node, lots in owned.items()}
+    wide, narrow = (
+        max(longest[bits], min(before, longest_request(rooms, bits)))
+        for bits, before in zip((16, 8), present.context_tokens, strict=True)
+    )
+    if (wide, narrow) == layout.context_tokens:
+        return layout
+    return replace(layout, context_tokens=(wide, narrow), awaited=away)
 
 
-def _room_bytes(fleet: Fleet, layout: Layout, lots: LotSet, budget: int, beside: int) -> int:
+def survivor_room_bytes(fleet: Fleet, layout: Layout, node: NodeId, lots: LotSet) -> int:
+    """Return the most memory for the KV cache on a device that computes these lots while another is
+    away."""
+    demand, device = fleet.demand, fleet.devices[node]
+    if not device.disk_bytes:
+        return min(_room_bytes(fleet, layout, node, lots), device.cache_bytes)
+    requantized = lots & layout.requantized_lots  # these stay in memory
+    fixed = demand.bytes_of(requantized, requantized)
+    fixed += (lots & ~requantized | layout.standby_lots(node)).bit_count() * demand.carried_bytes
+    return int(SURVIVOR_SHARE * (device.memory_bytes + _beside_budget(fleet, node) - fixed))
+
+
+def _away(fleet: Fleet, present: Layout) -> tuple[NodeId, ...]:
+    """Return the devices on which a layout's context counts, and which are not fully back."""
+    able = {n for n, device in fleet.devices.items() if device.standing is Standing.READY}
+    return tuple(sorted(present.holders.union(present.awaited) - able)[:PARTICIPANTS_MAX])
+
+
+def _beside_budget(fleet: Fleet, node: NodeId) -> int:
+    """The cache's limit leaves a batch's buffers free, also while a prefill has them in use."""
+    demand, device = fleet.demand, fleet.devices[node]
+    return device.spare_bytes - demand.overhead_bytes(device.asks) - buffer_bytes(demand)
+
+
+def _room_bytes(fleet: Fleet, layout: Layout, node: NodeId, lots: LotSet) -> int:
     """Return the memory for the KV cache on a device that owns these lots."""
-    demand = fleet.demand
+    demand, budget = fleet.demand, fleet.devices[node].memory_bytes
+    beside = _beside_budget(fleet, node)
     free = budget - demand.bytes_of(lots, layout.requantized_lots)
     if free < 0:
         # A device that offloads experts halves its memory between them and the KV cache.

@@ -90,7 +90,7 @@ def _bid(
         if fleet.requantizes and fleet.demand.requantized_lot_bytes:
             kinds.append(Overflow.REQUANTIZE)
         found = _cheapest(map(best, kinds))
-    return found and with_context(fleet, _layout(fleet, found, bidder))
+    return found and with_context(fleet, _layout(fleet, found, bidder), present)
 
 
 def predicted_winner(fleet: Fleet) -> Layout | None:

@@ -22,6 +22,12 @@ from coeld.wire.status_node import MemberStatus
 ID_DIGITS_MIN: Final = 4
 REQUESTS_SHOWN: Final = 4
 LINKS: Final = {"cable": "cable", "wifi": "Wi-Fi", "tunnel": "virtual"}
+SPILL_FAULTS: Final = {
+    "full": "The disk of {} has no room for copies: free some, or lower device.disk_free_mb.",
+    "failing": "The disk of {} is read-only or fails: see the log there.",
+    "slow": "The disk of {} takes copies more slowly than they come.",
+}
+NO_SPILL_FAULT: Final = "Copies are still on their way, or engine.kv_copies_on_disk is off."
 NO_VERDICT: Final = "The daemon runs an older version of coeld than this command: restart it."
 
 
@@ -76,17 +82,33 @@ def _models(status: DaemonStatus) -> Iterator[str]:
         tuned_for = status.node.routes.tuned_for
         if tuned_for and len(present(status)) > 1 and not away(status):
             yield f"  layout tuned for {workload_text(tuned_for)}"
-        if engine.offload and engine.offload.lots:
-            yield "  This device reads some experts from disk."
+        yield from _wrapped(_offloading(status), "  ")
         yield from _wrapped(_unprotected(status), "  ")
     loaded = [one.name for one in status.models if one.state == "open"]
     if others := [name for name in loaded if not model or name != model.name]:
         yield from _wrapped(f"{'also ' if model else ''}loaded: {', '.join(others)}")
 
 
+def _offloading(status: DaemonStatus) -> str:
+    members = present(status)
+    if away(status) and (names := [short_name(one, members) for one in members if one.offloading]):
+        return (
+            "Answers are slow until all devices are back: the weights and the conversations exceed "
+            f"the memory of the others, so experts are read from disk on {', '.join(names)}."
+        )
+    offload = status.engine.offload
+    return "This device reads some experts from disk." if offload and offload.lots else ""
+
+
 def _unprotected(status: DaemonStatus) -> str:
     """Warn if a conversation has outgrown the copies of its KV cache, here or on another member."""
-    advice = "`coeld plan --swarm` names the length that stays protected."
+    members = present(status)
+    faults = (
+        SPILL_FAULTS[one.spill_fault].format(short_name(one, members))
+        for one in members
+        if one.spill_fault
+    )
+    advice = " ".join(faults) or NO_SPILL_FAULT
     found = status.engine.stats.protection if status.engine.stats else None
     if found and found.lacks_copies:
         pause = f", in about {duration_text(found.recompute_s)}" if found.recompute_s else ""
@@ -94,7 +116,6 @@ def _unprotected(status: DaemonStatus) -> str:
             f"Only {found.protected_tokens:,} of the latest conversation's {found.tokens:,} tokens "
             f"have a copy. If a device fails, the rest is computed again{pause}. {advice}"
         )
-    members = present(status)
     if names := [short_name(one, members) for one in members if one.lacks_kv_copies]:
         return (
             f"A conversation on {', '.join(names)} has outgrown its copies, so a failure would "

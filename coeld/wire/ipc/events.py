@@ -5,6 +5,7 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from coeld.ids import Lot, ModelHash, NodeId
+from coeld.sizing.context import SpillFault
 from coeld.wire.conversations import RecallEntries
 from coeld.wire.health import Finding
 from coeld.wire.ipc.backend import BackendStatus
@@ -118,6 +119,8 @@ class MissRateMeasured(_Event, frozen=True, tag="misses"):
 class ProtectionChanged(_Event, frozen=True, tag="protection"):
     slot: int
     lacks_kv_copies: bool
+    spill_fault: SpillFault = ""
+    offloading: bool = False
 
 
 class PruningChanged(_Event, frozen=True, tag="pruning"):

@@ -93,6 +93,8 @@ class EngineStats(Struct, kw_only=True, tag_field="ev", tag="stats"):
     """The last forward pass ended this long ago; None if there was none."""
     kv_copy_bytes: int = 0
     """This part of `kv_bytes` holds copies of other devices' pages."""
+    kv_spilled_bytes: int = 0
+    """Further copies of this size have found no memory, and lie on the disk."""
     copying: bool = False
     """Some of this device's pages have yet to be copied to others."""
 

@@ -10,6 +10,7 @@ import pytest
 from coeld.engine.memory import disk_cache
 from coeld.engine.memory.disk_cache import DiskCache
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
+from coeld.wire.health import DISK_STALL_S
 from lab.daemons.driver import ROOT
 from lab.engines.span_devices import A, B, becomes, random_tokens, released, routed
 from tests.unit.engine.distributed import test_copier, test_fetcher
@@ -133,7 +134,7 @@ def test_a_hung_disk_holds_up_no_token_flush_or_close(restart, exact, clock, tha
     asked.until(running, 6)
     assert becomes(reading.is_set)
     assert waiting.sequence is None
-    clock.now_s += 60
+    clock.now_s += DISK_STALL_S + 1
     assert test_fetcher.finishes(asked)
     asked.model.kv.trim(1 << 62)
     again = begin(asked, PROMPT)

@@ -26,7 +26,6 @@ def use_os_page(monkeypatch, size: int) -> None:
     for module in (page_format, kv_cache):
         monkeypatch.setattr(module, "OS_PAGE", size)
     monkeypatch.setattr("coeld.engine.memory.page.OS_PAGE", size)
-    monkeypatch.setattr("coeld.engine.distributed.rank.OS_PAGE", size)
 
 
 def manifest_of(name: str) -> SimpleNamespace:
