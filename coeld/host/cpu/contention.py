@@ -1,6 +1,7 @@
 """Measures how much of the processor other programs leave to the engine.
 
-Their use of the engine's CPUs is the busy time in /proc/stat, less that of this daemon's processes.
+Their use of the engine's CPUs is the user time in /proc/stat, less that of this daemon's processes.
+System time does not count, since kernel threads (zram, kswapd, Wi-Fi) spend it on coeld's behalf.
 While the engine is idle, that gives an estimate. While it works, the scheduler's statistics show
 how long its threads have waited for a CPU; waiting for a peer or a disk is not in them. Source:
 kernel.org, filesystems/proc.rst and scheduler/sched-stats.rst.
@@ -37,8 +38,6 @@ class RunnableTime(NamedTuple):
 class CpuTicks(NamedTuple):
     total: int
     busy: int
-    not_nice: int
-    """This part of `busy` leaves out programs that run at a low priority."""
     own: int
 
 
@@ -65,28 +64,24 @@ class ContentionSensor:
             return self._share
         runnable, self._last = now[2].since(self._last[2]), now
         others = max(0, ticks.busy - ticks.own)
-
-        def fair_share(rival_ticks: int) -> float:
-            return 1 / (min(1, threads / len(cpus)) + rival_ticks / ticks.total)
-
-        if fair_share(others) >= CONTENDED_BELOW:
+        fair_share = 1 / (min(1, threads / len(cpus)) + others / ticks.total)
+        if fair_share >= CONTENDED_BELOW:
             self._at_work = 1.0
         elif sum(runnable) >= RUNNABLE_NS_MIN:
             self._at_work = runnable.share
-        self._share = min(self._at_work, fair_share(min(others, ticks.not_nice)))
+        self._share = min(self._at_work, fair_share)
         return self._share
 
     def _ticks(self, engine_pid: int, cpus: Collection[int]) -> CpuTicks:
-        """Interrupts do not count as busy, since coeld's own traffic causes many."""
+        """Programs at a low priority count too: it holds only within one scheduling group."""
         names = tuple(f"cpu{cpu} " for cpu in cpus)
-        total = busy = not_nice = 0
+        total = busy = 0
         for line in text(self._root / "proc/stat").splitlines():
             if line.startswith(names):
-                user, nice, system, *rest = map(int, line.split()[1:9])
-                total += user + nice + system + sum(rest)
-                busy += user + nice + system
-                not_nice += user + system
-        return CpuTicks(total, busy, not_nice, self._own_ticks({os.getpid(), engine_pid}))
+                user, nice, *rest = map(int, line.split()[1:9])
+                total += user + nice + sum(rest)
+                busy += user + nice
+        return CpuTicks(total, busy, self._own_ticks({os.getpid(), engine_pid}))
 
     def _own_ticks(self, pids: set[int]) -> int:
         """Add up these processes and their descendants, also those that have ended."""
@@ -94,7 +89,7 @@ class ContentionSensor:
         while pids := pids - counted.keys():
             pid = pids.pop()
             fields = text(f"{self._root}/proc/{pid}/stat").rpartition(")")[2].split()
-            counted[pid] = sum(map(int, fields[11:15]))  # utime, stime, cutime, cstime
+            counted[pid] = sum(map(int, fields[11:15:2]))  # utime and cutime
             for children in _of_threads(pid, "children", self._root):
                 pids.update(map(int, children))
         return sum(counted.values())

@@ -15,20 +15,21 @@ ENGINE, JOB = 5_000_001, 5_000_002
 class Board:
     def __init__(self, root, cpus=4, threads=4):
         self.root, self.cpus, self.threads = root, cpus, threads
-        self.sensor, self.sums = ContentionSensor(root), [0.0] * 6
+        self.sensor, self.sums = ContentionSensor(root), [0.0] * 7
         self.sample()
 
-    def sample(self, others=0.0, nice=0.0, engine=0.0, job=0.0, waiting=0.0):
+    def sample(self, others=0.0, nice=0.0, engine=0.0, job=0.0, waiting=0.0, kernel=0.0):
         """Let two seconds pass, with these loads in cores."""
-        loads = others, nice, engine, job, waiting, self.cpus - others - nice - engine - job
+        idle = self.cpus - others - nice - engine - job - kernel
+        loads = others, nice, engine, job, waiting, kernel, idle
         self.sums = [old + 200 * new for old, new in zip(self.sums, loads, strict=True)]
-        others, nice, engine, job, waiting, idle = map(round, self.sums)
+        others, nice, engine, job, waiting, kernel, idle = map(round, self.sums)
         me = os.getpid()
         files = {
-            "stat": f"cpu0 {others} {nice + engine} {job} {idle} 0 0 0 0\ncpu10 {idle} 0 0 0",
+            "stat": f"cpu0 {others + job} {nice + engine} {kernel} {idle} 0 0 0 0\ncpu10 {idle} 0",
             f"{me}/task/{me}/children": f"{ENGINE} {JOB} ",
             f"{ENGINE}/stat": f"{ENGINE} (a) b) R {'0 ' * 10}{engine} 0 0 0",
-            f"{JOB}/stat": f"{JOB} (job) R {'0 ' * 10}0 0 0 {job}",
+            f"{JOB}/stat": f"{JOB} (job) R {'0 ' * 10}0 0 {job} 0",
             f"{ENGINE}/task/{ENGINE}/schedstat": f"{engine * 10**7} {waiting * 10**7} 1",
         }
         for name, text in files.items():
@@ -43,7 +44,8 @@ class Board:
         ({}, 1),
         ({"others": 1}, 0.8),
         ({"others": 4}, 0.5),
-        ({"nice": 4}, 1),
+        ({"nice": 4}, 0.5),
+        ({"kernel": 2, "engine": 2, "waiting": 2}, 1),
         ({"nice": 2, "engine": 2, "waiting": 2}, 0.5),
         ({"engine": 4, "waiting": 4}, 1),
         ({"engine": 2, "job": 2, "waiting": 2}, 1),
