@@ -93,6 +93,10 @@ class ContextTooLong(RequestError):
         self.tokens = tokens
 
 
+class NanOnOneDevice(WrongResult):
+    """A device has computed NaN or infinity for a request that no other took part in."""
+
+
 class Unavailable(CoeldError):
     """The request cannot be answered now; a later retry may work."""
 
@@ -123,6 +127,10 @@ class Updating(Unavailable):
 
 class EngineGone(Unavailable):
     """The engine process died in the middle of the request."""
+
+
+class EngineHung(EngineGone):
+    """The engine makes no progress, but may go on later."""
 
 
 class PeerError(CoeldError):
@@ -172,8 +180,21 @@ class Diverged(Interrupted):
     contradicts, or None if there is no majority."""
 
 
+class Overflowed(Interrupted):
+    """The rank or stage in `node`, or with None this device, has computed NaN or infinity. The
+    cause may be the request."""
+
+
+class Excluded(PeerRefused):
+    """The route needs a device that has computed wrong results."""
+
+
 class FrameError(PeerError):
     """The bytes received are not a valid frame or message."""
+
+
+class NotFinite(FrameError):
+    """The rows in a frame contain NaN or infinity."""
 
 
 def is_store_locked(error: Exception) -> bool:

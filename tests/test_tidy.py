@@ -58,7 +58,16 @@ VOCABULARY = (
     "health",
     "fair_queue",
 )
-CORE = (*VOCABULARY, "node", "node_status", "auction_status", "slot", "snapshot", "summary")
+CORE = (
+    *VOCABULARY,
+    "node",
+    "node_status",
+    "auction_status",
+    "probation",
+    "slot",
+    "snapshot",
+    "summary",
+)
 PURE = (*CORE, *STAGES, "sim")
 IMPURE_MODULES = {
     "asyncio", "concurrent", "ctypes", "datetime", "glob", "http", "io", "logging",
@@ -202,7 +211,9 @@ def test_stages_do_not_know_each_other_nor_the_node() -> None:
     for path in sources():
         if part(path) not in STAGES:
             continue
-        others = {"node", "node_status", "slot", "summary", "sim", *STAGES} - {part(path)}
+        others = {"node", "node_status", "probation", "slot", "summary", "sim", *STAGES} - {
+            part(path)
+        }
         for module, line in imports(path):
             if part_of(module) in others:
                 found.append(f"{path}:{line}: {part(path)} imports {module}; node.py hands values")

@@ -17,6 +17,7 @@ from coeld.agent.installer import Installer
 from coeld.agent.joining.endpoint import Endpoint, PlainEndpoint
 from coeld.agent.joining.membership import Membership
 from coeld.agent.models import Models
+from coeld.agent.repair.relapse_file import RelapseFile
 from coeld.agent.repair.self_repair import SelfRepair
 from coeld.agent.request_queue import RequestQueue
 from coeld.agent.verdict import protocol_split
@@ -37,6 +38,7 @@ from coeld.swarm.events import (
     MessageReceived,
     ModelEvent,
     NeighbourLost,
+    ResourcesSampled,
     Tick,
 )
 from coeld.swarm.node import Node, NodeConfig
@@ -80,9 +82,12 @@ class Parts:
         config, device, rng = self.config, self.device, Random()
         credentials = self.reach.credentials
         self.bus = ControlBus(config, me, incarnation, self.deliver, rng, credentials, on_clone)
+        self.relapses = RelapseFile(device.where.state_dir, me)
+        relapses = await asyncio.to_thread(self.relapses.read)
         await self.bus.start()
         node = _node_config(self.reach, device.name, self.bus.port)
         self.node = Node(me, incarnation, node, rng)
+        self.node.perception.relapses.restore(relapses)
         self.gossip = GossipFeed(self.node)
         self.bus.name_of = self.node.perception.name_of
         self.mdns = _shared_name(config, device.where, self.node, self.deliver)
@@ -136,10 +141,12 @@ class Parts:
             self.reach.doubt(event.node)
         if isinstance(event, LoadFailed):
             self.repair.load_failed(event.why)
+        if isinstance(event, ResourcesSampled):
+            event = ResourcesSampled(event.resources, bool(self.models.library.importing))
         if isinstance(event, EngineStopped):
             self.weights.forget()
         if isinstance(event, EngineStarted):  # its speed comes before what it makes possible
-            self.inbox.put_nowait(self.device.resources(self.engine))
+            self.deliver(self.device.resources(self.engine))
             event = self.reach.with_public_address(event)
         self.inbox.put_nowait(event)
 

@@ -12,6 +12,7 @@ from coeld.agent.verdict import UNLOADED, UPDATE_HERE, incompatible, other_versi
 from coeld.settings.network import joined_address
 from coeld.wire.ipc.gpu import FAILED_STATES, GpuStatus
 from coeld.wire.status import Check, DaemonStatus, EngineStatus, Verdict
+from coeld.wire.status_faults import device_faults
 from coeld.wire.status_host import (
     REMEDIES,
     TOO_HOT,
@@ -41,6 +42,11 @@ def checks(status: DaemonStatus) -> Iterator[Check]:
     yield from network(status)
     yield from shared_name(status)
     yield from versions(status)
+    for fault, devices in device_faults(status):
+        for device in devices:
+            name = device.name or device.node
+            if name not in verdict.summary:
+                yield Check("fault", fault.template.format(name)[:-1], fault.advice)
     for problem in status.node.troubles:
         yield Check("placement", "has a problem", problem)
     yield Check("swarm", verdict.headline, WAIT if verdict.state == "starting" else verdict.remedy)

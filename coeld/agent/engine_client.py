@@ -21,21 +21,23 @@ import psutil
 from coeld.agent.embedding_client import EmbeddingClient
 from coeld.agent.model_client import ModelClient
 from coeld.agent.tasks import aligned_delay_s, wait_at_most
-from coeld.errors import EngineGone, FrameError, StartError
+from coeld.errors import EngineGone, EngineHung, FrameError, StartError
 from coeld.host.child import Child, start
 from coeld.host.json_lines import LINE_BYTES_MAX, encode_line, read_message
 from coeld.host.sensors import UNKNOWN, Speeds
 from coeld.ids import NodeId
 from coeld.store.store import Store
-from coeld.swarm.events import CallFailed, EngineStarted, EngineStopped, Event, Tick
+from coeld.swarm.events import CallFailed, DeviceTested, EngineStarted, EngineStopped, Event, Tick
+from coeld.swarm.perception.watchdog import CHECK_S, Watchdog
 from coeld.wire.demand import SLOTS_MAX
-from coeld.wire.health import Condition, Finding, HealthTable
+from coeld.wire.health import DISK_STALL_S, Condition, Finding, HealthTable, RelapseCause
 from coeld.wire.ipc import events
 from coeld.wire.ipc.commands import (
     EngineCommand,
     Generate,
     GetStats,
     Ping,
+    RunSelfTest,
     SetHealth,
     SetPaths,
     TokenizePrompt,
@@ -47,7 +49,7 @@ from coeld.wire.ipc.stats import EngineStats
 from coeld.wire.records import MeasuredLink
 from coeld.wire.routes import ChosenPath
 
-START_IDLE_S: Final = 60.0
+START_IDLE_S: Final = DISK_STALL_S
 """A starting engine hangs if it gets no processor time for this long. On a busy machine or a slow
 card, the whole start may take much longer."""
 START_CPU_S_MAX: Final = 300.0
@@ -57,11 +59,10 @@ RESTART_S: Final = (0.2, 10.0)
 YOUNG_S: Final = 30.0
 """An engine that dies younger than this doubles the pause."""
 STATS_S: Final = 0.5
-PING_S: Final = 1.0
+PING_S: Final = CHECK_S
 """This often, the engine is pinged and the store is checked for models to open."""
-MISSED_PINGS_MAX: Final = 5
-"""An engine is killed after missing this many pings in a row. They are counted, not timed, because
-none is sent while the agent itself is stopped or late."""
+TRACEBACK_S: Final = 0.2
+"""A hung engine gets this long to log where its threads are."""
 KILLED: Final = (-signal.SIGKILL, -signal.SIGTERM)
 """These exit statuses show that an engine did not end by itself."""
 
@@ -90,15 +91,17 @@ class EngineClient:
         self._stats_changed = asyncio.Event()
         self.kernels: Kernels | None = None
         """This is None until an engine has got ready."""
-        self._missed_pings, self._pong = 0, events.Pong()
-        self._pauses_until_s = 0.0
-        """The engine has announced that it may answer no pings until then."""
+        self._pong = events.Pong()
+        self._pauses_s = 0
+        """Counts the checks that have found the engine in a pause that it had announced."""
+        self._was_killed = False
         self.restarts = 0
         self.on_peer_silent: Callable[[NodeId], None] = lambda _node: None
         """This is called when another device does not answer the engine."""
         self.on_recall: Callable[[events.ShareRecall], None] = lambda _event: None
         self.health = HealthTable(options.node, options.call_deadline_ms / 1000, time.monotonic)
-        self.health.on_change = lambda finding: self._send(SetHealth(finding))
+        self.health.on_change = self._noted
+        self._watchdog = Watchdog(self.health)
         self._signs_of_life = 0
         self._paths: Mapping[NodeId, ChosenPath | None] = {}
         self._bandwidths: Mapping[NodeId, int] = {}
@@ -126,6 +129,11 @@ class EngineClient:
     def pid(self) -> int | None:
         return self._process.process.pid if self._process else None
 
+    @property
+    def load_progress(self) -> tuple[int, int]:
+        """Return a value that changes as long as the engine reads weights or prepares a model."""
+        return self._pong.read_bytes, self._pauses_s
+
     async def stats(self, slot: int | None = None) -> EngineStats | None:
         """Return the engine's stats with details of that slot, or the last ones if it is late."""
         if self._process:
@@ -137,7 +145,7 @@ class EngineClient:
     def probe(self) -> int:
         """Ping the engine, and return a number that grows as long as it sends events or is in a
         pause that it has announced."""
-        if asyncio.get_running_loop().time() < self._pauses_until_s:
+        if self._watchdog.is_paused and self.health.me not in self.health.having(Condition.HUNG):
             self._signs_of_life += 1
         else:
             self._send(Ping())
@@ -147,6 +155,10 @@ class EngineClient:
         """Return the time since the last forward pass, for any device, or 0 during one."""
         stats = await self.stats() if any(slot.model for slot in self.slots) else None
         return math.inf if stats is None or stats.idle_s is None else stats.idle_s
+
+    def test(self, slot: int) -> None:
+        """Have the engine test this device with the slot's model."""
+        self._send(RunSelfTest(slot))
 
     def use_paths(self, paths: Mapping[NodeId, ChosenPath | None]) -> None:
         """Have this engine, and later ones, connect to other devices on these paths."""
@@ -160,7 +172,7 @@ class EngineClient:
             self.use_paths(self._paths)
 
     def _send(self, command: EngineCommand) -> None:
-        """A dead engine loses it; one that does not read is soon killed, for unanswered pings."""
+        """A dead engine loses it; one that does not read is killed by the watchdog."""
         if self._process and not self._process.writer.is_closing():
             self._process.writer.writelines(encode_command(command))
 
@@ -188,13 +200,14 @@ class EngineClient:
         process = await start(
             lambda fd: [*self._command, *self._options.arguments(fd)], LINE_BYTES_MAX
         )
+        self._was_killed = False
         try:
             if not await self._expect_ready(process):
                 return
             self._process = process
             if self._paths or self._bandwidths:
                 self.use_paths(self._paths)
-            for finding in self.health.findings():
+            for finding in self.health.current():
                 self._send(SetHealth(finding))
             async with asyncio.TaskGroup() as group:
                 watch = group.create_task(self._watch(process), name="engine-watch")
@@ -210,27 +223,34 @@ class EngineClient:
         finally:
             self._process = None
             self._gone()
-            _log_exit(await process.stop())
+            _log_exit(await process.stop(), self._was_killed)
 
     async def _watch(self, process: Child) -> None:
         """Open models as soon as they are here. Kill an engine that hangs: all else then goes as
-        if it had crashed. Threads that compute or load do not keep the one that answers from it."""
+        if it had crashed."""
         assert self._address is not None
-        self._missed_pings, self._pauses_until_s = 0, 0.0
         for slot in self.slots:
             slot.engine_started(self._address)
         self.embeddings.engine_runs = True
         if not self.slots[0].open_if_there():  # the node needs the address even without a model
             self._emit(EngineStarted(None, *self._address))
-        now_s = asyncio.get_running_loop().time
-        while self._missed_pings < MISSED_PINGS_MAX or now_s() < self._pauses_until_s:
+        while self._check():
             for slot in self.slots:
                 slot.open_if_there()
-            self._send(Ping())
             await asyncio.sleep(aligned_delay_s(PING_S))
-            self._missed_pings += 1
-        log.error("the engine has not answered %d pings: it is killed", self._missed_pings)
+        with contextlib.suppress(ProcessLookupError):
+            process.process.send_signal(signal.SIGUSR1)
+        await asyncio.sleep(TRACEBACK_S)
         process.kill()
+
+    def _check(self) -> bool:
+        """Judge the engine by its last pong, and ping it. Return False if it is to be killed."""
+        self._pauses_s += self._watchdog.is_paused
+        if why := self._watchdog.check():
+            log.error("coeld kills its engine, because %s. `dmesg` shows if a disk fails.", why)
+        self._was_killed = bool(why)
+        self._send(Ping())
+        return not why
 
     def _gone(self) -> None:
         """Fail all requests and notify the node, without waiting for the process to end."""
@@ -243,11 +263,14 @@ class EngineClient:
         for slot in self.slots:
             slot.engine_gone(EngineGone(text))
         self.embeddings.engine_gone(EngineGone(text))
-        for node in self.health.me, *self.health.late():  # only that engine could have ended these
-            self.health.clear(node, Condition.HUNG, Condition.LATE)
+        self._watchdog = Watchdog(self.health)
+        for node in self.health.having(Condition.LATE):  # only that engine could have ended these
+            self.health.clear(node, Condition.LATE)
+        self.health.clear(self.health.me, Condition.HUNG, Condition.PAUSED)
         was_started, self._address = self._address, None
         if was_started:
-            self._emit(EngineStopped())
+            cause = RelapseCause.HUNG if self._was_killed else RelapseCause.DIED
+            self._emit(EngineStopped(None if _is_stopping() else cause))
 
     async def _expect_ready(self, process: Child) -> bool:
         """Return False if the engine was killed from outside, so that another one may start.
@@ -270,14 +293,17 @@ class EngineClient:
             log.warning("%s", kernels.warning)
         self.kernels = kernels
 
-    def _health_changed(self, finding: Finding) -> None:
-        self.health.merge(finding)
-        self._emit(Tick())  # the node may have to gossip it
+    def _noted(self, finding: Finding) -> None:
+        """Act on a change that the agent has made to the health table."""
+        self._send(SetHealth(finding))
+        if finding.node != self.health.me or not finding.is_own:
+            return
+        self._emit(Tick())  # the node has to gossip it
         if finding.condition is Condition.HUNG and finding.why:
             log.warning("the engine makes no progress, so other members take over its answers")
             text = "the engine makes no progress. Ask again, and see coeld status."
             for requests in self.embeddings.requests, *(slot.requests for slot in self.slots):
-                requests.cancel_movable(EngineGone(text))
+                requests.cancel_movable(EngineHung(text))
 
     def _handle(self, event: events.EngineEvent) -> None:
         """Raises FrameError."""
@@ -288,19 +314,22 @@ class EngineClient:
                 for slot in self.slots:
                     slot.requests.deliver(event)
             case events.Pong():
-                self._missed_pings, self._pong = 0, event
-            case events.Pausing(longest_s):
-                self._missed_pings = 0
-                self._pauses_until_s = asyncio.get_running_loop().time() + longest_s
+                self._pong = event
+                self._watchdog.pong(event.steps)
+            case events.Pausing(begins):
+                self._watchdog.pause(begins)
             case EngineStats():
                 self._stats = event
                 self._stats_changed.set()
+            case events.SelfTestEnded(passed):
+                self._emit(DeviceTested(passed))
             case events.KernelsMeasured(kernels):
                 self._set_kernels(kernels)
             case events.PeerSilent(node):
                 self.on_peer_silent(node)
             case events.HealthChanged(finding):
-                self._health_changed(finding)
+                self.health.merge(finding)
+                self._emit(Tick())  # the node may have to gossip it
             case events.ShareRecall():
                 self.on_recall(event)
             case events.PeerCallFailed(node):
@@ -338,8 +367,10 @@ def _is_stopping() -> bool:
     return task is not None and task.cancelling() > 0
 
 
-def _log_exit(status: int) -> None:
-    """Log why the engine has ended, unless that is part of a normal stop."""
+def _log_exit(status: int, was_killed: bool) -> None:
+    """Log why the engine has ended, unless that is part of a normal stop or is logged already."""
+    if was_killed:
+        return
     how = (
         f"signal {-status} ({signal.strsignal(-status)})" if status < 0 else f"exit status {status}"
     )

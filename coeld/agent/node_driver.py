@@ -11,6 +11,7 @@ from contextlib import closing
 from typing import Final
 
 from coeld.agent.assembly import Parts
+from coeld.agent.tasks import run_until
 from coeld.swarm.events import (
     AssignSlot,
     BeginRequest,
@@ -25,9 +26,11 @@ from coeld.swarm.events import (
     Publish,
     RefuseRequest,
     Report,
+    SaveRelapses,
     Send,
     SlotEffect,
     SwapRoutes,
+    TestDevice,
     Tick,
 )
 
@@ -47,13 +50,14 @@ class NodeDriver:
         self._parts = parts
         self._node, self._inbox, self._bus = parts.node, parts.inbox, parts.bus
         self._clock = asyncio.get_running_loop().time
+        self._relapses = parts.relapses
         self.changed = asyncio.Event()
         """This is set when the node does something that may change the verdict."""
 
     async def run(self) -> None:
         """Drive the node until cancelled."""
         with closing(self._parts.gossip):
-            await self._drive()
+            await run_until(self._relapses.run(), self._drive())
 
     async def _drive(self) -> None:
         """Messages that wait are decided on together. A slow device that decided on each would
@@ -92,7 +96,7 @@ class NodeDriver:
             return Tick()
 
     async def _perform(self, effect: Effect) -> None:
-        if isinstance(effect, Report | Connect | Disconnect | AssignSlot | LoadLots):
+        if isinstance(effect, Report | Connect | Disconnect | AssignSlot | LoadLots | SaveRelapses):
             self.changed.set()
         if isinstance(effect, Publish | Send):
             self._parts.gossip.note(effect.message)
@@ -109,6 +113,8 @@ class NodeDriver:
                 self._parts.queue.decided(effect)
             case DeleteModel(name):
                 self._parts.models.library.delete(name)
+            case SaveRelapses(record):
+                self._relapses.save(record)
             case Report(text):
                 log.info("%s", text)
             case _:
@@ -123,6 +129,8 @@ class NodeDriver:
             case OpenVersion(_name, model):
                 sync.forget()
                 client.open(model)
+            case TestDevice():
+                self._parts.engine.test(effect.slot)
             case AssignSlot(name):
                 log.info("%s %s", "opening" if name else "closing", name or client.name)
                 client.assign(name)

@@ -47,6 +47,7 @@ from coeld.swarm.events import (
 from coeld.swarm.node import Node
 from coeld.wire.demand import Installed
 from coeld.wire.fair_queue import Ticket
+from coeld.wire.health import DISK_STALL_S
 from coeld.wire.requests import Admitted, AnswerEvent, Embedded, GenerationRequest
 from coeld.wire.status import RequestStatus
 
@@ -56,7 +57,7 @@ POLL_S: Final = 0.25
 """This often, a waiting request checks the progress of its model."""
 
 # Each of these is added to engine.patience_s, and limits the time without progress.
-STALL_S: Final = 60.0
+STALL_S: Final = DISK_STALL_S
 """This applies while the model is loaded: another device may be fetching a batch."""
 OPENING_S: Final = 600.0
 """This applies while another device fetches what it needs to open the model."""
@@ -298,8 +299,9 @@ class RequestQueue:
         slot = self._node.slots[client.index]
         sync = self._transfers.syncs[client.index]
         served = [offer.model.serving for offer in slot.offers() if offer.model.hash]
-        overdue_s = waiter.stalled_s((served, sync.fetching), now_s) - self._patience_s
         reason = sync.open_error if client.model is None else slot.load_error(now_s)
+        progress = served, sync.fetching, None if reason else self._engine.load_progress
+        overdue_s = waiter.stalled_s(progress, now_s) - self._patience_s
         if (client.failed and not sync.fetching) or (reason and overdue_s > 0):
             self._emit(UnloadRequested(waiter.name))
             if reason:

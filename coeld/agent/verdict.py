@@ -13,8 +13,9 @@ from typing import Final
 from msgspec import structs
 
 from coeld.agent.paths.advice import ONE_WAY, REJOIN, has_other_key
-from coeld.wire.health import Condition
+from coeld.wire.health import RelapseCause
 from coeld.wire.status import DaemonStatus, State, Verdict
+from coeld.wire.status_faults import device_faults
 from coeld.wire.status_host import DamageStatus
 from coeld.wire.status_network import BusStatus, IncompatibleDevice, KnownMember, PathStatus
 from coeld.wire.status_node import MemberStatus
@@ -31,16 +32,6 @@ READ_ONLY: Final = (
     "what you need and replace it, or mount it for writing."
 )
 STILL_ANSWERS: Final = "The model still answers."
-FAULTY: Final = {
-    Condition.HUNG: (
-        "The engine of {} makes no progress.",
-        "If this lasts for more than a minute, restart coeld there.",
-    ),
-    Condition.WRONG: (
-        "Wrong results were computed on {}.",
-        "Run `coeld doctor --fix` there, and check the power supply, cooling and overclocking.",
-    ),
-}
 SEARCH_S: Final = 10.0
 """For this long after its start, a device looks for the members before it calls them away."""
 NAMED_MAX: Final = 3
@@ -53,6 +44,8 @@ FIRST_MODEL: Final = "granite-3.1-1b-a400m"
 def decide(status: DaemonStatus, now: float) -> Verdict:
     """Return the verdict at Unix time `now`. Of several causes, it names the one to mend first."""
     if _can_answer(status):
+        if needed := _needs_wrong_device(status):
+            return needed
         verdict = next(_impairments(status, now), None) or _ready(status)
         if verdict.state == "degraded":
             return structs.replace(verdict, advice=f"{STILL_ANSWERS} {verdict.advice}")
@@ -114,6 +107,19 @@ def _can_answer(status: DaemonStatus) -> bool:
     return not engine.trouble and 0 < routes.total == routes.covered
 
 
+def _needs_wrong_device(status: DaemonStatus) -> Verdict | None:
+    """No request is computed on a device whose results keep being wrong."""
+    for fault, devices in device_faults(status):
+        wrong = (one for one in devices if one.untested and one.relapse_cause == RelapseCause.WRONG)
+        needed = [
+            one for one in wrong if one.relapses > 1 and one.node in status.node.routes.primary
+        ]
+        if needed and not status.node.routes.answering_alone:
+            advice = f"No other device can take that share. {fault.advice}"
+            return Verdict("unavailable", fault.template.format(_names(needed)), advice)
+    return None
+
+
 def _has_only_encoders(status: DaemonStatus) -> bool:
     kinds = {model.kind for model in status.models}
     is_expected = status.agent.default_model or status.installs
@@ -138,10 +144,8 @@ def _impairments(status: DaemonStatus, now: float) -> Iterator[Verdict]:
     if error := status.agent.store_trouble:
         yield Verdict("degraded", "The model store cannot be read.", _sentence(error))
     yield from _storage_faults(status)
-    for condition, (text, advice) in FAULTY.items():
-        nodes = {row.node for row in status.health if row.condition == condition}
-        if faulty := [one for one in present(status) if one.node in nodes]:
-            yield Verdict("degraded", text.format(_names(faulty)), advice)
+    for fault, devices in device_faults(status):
+        yield Verdict("degraded", fault.template.format(_names(devices)), fault.advice)
     if missing := _missing_members(status, now, "degraded"):
         yield missing
     yield from _bad_paths(status)

@@ -37,7 +37,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from coeld.errors import FrameError
+from coeld.errors import FrameError, NotFinite
 
 Rows = NDArray[np.float32]
 """Rows have the shape (n, H)."""
@@ -219,7 +219,7 @@ def _bytes(array: NDArray[np.generic]) -> memoryview:
 
 def _check(values: Rows) -> None:
     if not np.isfinite(values).all():
-        raise FrameError("rows contain NaN or Inf")
+        raise NotFinite("rows contain NaN or Inf")
 
 
 def _encode_float16(x: Rows) -> Encoded:

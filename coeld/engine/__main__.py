@@ -1,5 +1,6 @@
 """The agent starts this as `python -m coeld.engine`; it is never run by hand."""
 
+import faulthandler
 import os
 import signal
 import socket
@@ -21,6 +22,7 @@ from coeld.wire.ipc.options import EngineOptions
 def main() -> int:
     fd, options = EngineOptions.parse(sys.argv[1:])
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the agent, which closes the link
+    faulthandler.register(signal.SIGUSR1)  # the agent sends it before it kills a hung engine
     sys.setswitchinterval(0.0005)  # a peer's thread must not wait 5 ms for the scheduler's Python
     use_one_heap()
     keep_freed_buffers()

@@ -10,10 +10,9 @@ from contextlib import suppress
 
 from coeld.engine.activity import Activity
 from coeld.engine.encoder import Encoder
-from coeld.engine.jobs import pausing
 from coeld.engine.model.loader import FAILURES
+from coeld.engine.progress import PROGRESS, pausing
 from coeld.engine.replies import Replies, Reply
-from coeld.engine.watchdog import PROGRESS
 from coeld.errors import NotCovered
 from coeld.host.heap import give_memory_back
 from coeld.host.memory import read_memory
@@ -49,7 +48,7 @@ class EmbeddingWorker:
 
     def run(self) -> None:
         while (job := self._jobs.get()) is not None:
-            with suppress(StopIteration), PROGRESS.step():
+            with suppress(StopIteration), PROGRESS.step(), PROGRESS.waiting():
                 next(job)
                 self._jobs.put(job)
 

@@ -23,6 +23,7 @@ from coeld.engine.conversations.turns import TurnTracker
 from coeld.engine.distributed.board import not_covered
 from coeld.engine.embeddings import Embedder
 from coeld.engine.open_model import REPLACED, OpenModel
+from coeld.engine.progress import PROGRESS, pausing
 from coeld.engine.pruning.pruner import Pruner
 from coeld.engine.replies import Replies, Reply
 from coeld.engine.request import Request
@@ -41,7 +42,6 @@ from coeld.wire.ipc.commands import (
 )
 from coeld.wire.ipc.events import (
     ChunksDone,
-    Pausing,
     Payload,
     Pieces,
     SendEvent,
@@ -57,21 +57,9 @@ from coeld.wire.requests import REPORTED_SAMPLING, Admitted, GenerationRequest, 
 DECODED_CHARS_MAX: Final = 16 << 20
 INHERITED_TOKENS: Final = 32
 """One step takes over this many tokens of an interrupted answer; each may need a grammar's mask."""
-PAUSE_S_MAX: Final = 60
-"""A library may keep all other threads from running for this long, on the slowest devices."""
 
 Job = Generator[Payload | Future[Any] | None, None, None]
 """A step yields output for the agent, a future that the next step waits for, or nothing."""
-
-
-@contextmanager
-def pausing(send: SendEvent) -> Iterator[None]:
-    """Warn the agent that pings may go unanswered, because a library holds the GIL."""
-    send(Pausing(PAUSE_S_MAX))
-    try:
-        yield
-    finally:
-        send(Pausing(0))
 
 
 class JobRunner:
@@ -134,7 +122,8 @@ class JobRunner:
         """Load the tokenizer and compile the chat template before a request waits for them."""
         with suppress(CoeldError, MemoryError):  # a request would report it
             greeting = GenerationRequest(messages=(Message(role="user", content="Hi"),))
-            prompt_of(self._ready_model().text, greeting)
+            with PROGRESS.waiting():
+                prompt_of(self._ready_model().text, greeting)
 
     def _start(self, command: SlotRequest, reply: Reply) -> None:
         with _reporting_errors(reply):
@@ -170,7 +159,8 @@ class JobRunner:
                 job.close()
                 return
             try:
-                result = next(job)
+                with PROGRESS.waiting():  # templates, tokenizers and grammars count nothing
+                    result = next(job)
             except StopIteration:
                 return
             next_step = partial(self._step, job, model, reply)

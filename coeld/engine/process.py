@@ -7,7 +7,6 @@ thread, the maintenance thread or a slot ends the process: the agent restarts it
 engine is worse than none.
 """
 
-import faulthandler
 import os
 import sys
 import threading
@@ -28,11 +27,10 @@ from coeld.engine.embedding_worker import EmbeddingWorker
 from coeld.engine.memory import disk_cache
 from coeld.engine.model.threads import use_threads
 from coeld.engine.open_model import OpenModel
+from coeld.engine.progress import PROGRESS, WatchedStore
 from coeld.engine.slot import EngineSlot, SlotServices
-from coeld.engine.watchdog import Watchdog
 from coeld.host.heap import give_memory_back, resident_bytes
 from coeld.ids import NodeId
-from coeld.store.store import Store
 from coeld.wire.demand import SLOTS_MAX
 from coeld.wire.health import HealthTable
 from coeld.wire.ipc.commands import (
@@ -64,7 +62,7 @@ class Engine:
         """Raises OSError when the data port is taken."""
         self._options = options
         self._link = link
-        self._store = Store(Path(options.store_dir))
+        self._store = WatchedStore(Path(options.store_dir))
         self._trust = TlsTrust(options.credentials) if options.credentials else None
         self._server = PeerServer(options.host, options.port, self._trust)
         self._slots: list[EngineSlot] = []
@@ -80,7 +78,6 @@ class Engine:
         self._paths = Paths(lambda node: link.send(PeerSilent(node)))
         self._health = HealthTable(options.node, options.call_deadline_ms / 1000, time.monotonic)
         self._health.on_change = lambda finding: link.send(HealthChanged(finding))
-        self._watchdog = Watchdog(self._health)
         self._server.on_key_change = self._flush_caches
 
     def run(self) -> None:
@@ -129,12 +126,10 @@ class Engine:
     def _handle(self, command: EngineCommand) -> None:
         match command:
             case Ping():
-                if not self._watchdog.check():
-                    sys.stderr.write("The engine hangs, and ends so that it is restarted.\n")
-                    faulthandler.dump_traceback()
-                    os._exit(EXIT_BUG)
-                factors = (model.runner.speed.factor for model in self._models())
-                self._link.send(Pong(self._options.threads, min(factors, default=1.0)))
+                work_factor, steps = self._services.calibration.work_speed.factor, PROGRESS.report()
+                self._link.send(
+                    Pong(self._options.threads, work_factor, steps, PROGRESS.read_bytes)
+                )
             case SetHealth(finding):
                 self._health.merge(finding)
             case SetPaths(paths, mb_per_s):

@@ -19,13 +19,17 @@ import numpy as np
 
 from coeld.compression.rows import Rows
 from coeld.engine.distributed.board import RouteBoard, not_covered
-from coeld.engine.distributed.router import Route
+from coeld.engine.distributed.router import Route, Router
+from coeld.engine.memory.kv_cache import KVCache
 from coeld.engine.request import FinishReason, Request
 from coeld.errors import (
     CacheFull,
     CoeldError,
     Diverged,
+    Excluded,
+    NanOnOneDevice,
     NotCovered,
+    Overflowed,
     Overloaded,
     PeerError,
     RowsMissing,
@@ -48,10 +52,65 @@ HARDWARE_ADVICE: Final = (
 class Recovery:
     """Keeps the state of a scheduler's attempts to recover. Time is passed in."""
 
-    def __init__(self, board: RouteBoard) -> None:
-        self._board = board
+    def __init__(self, board: RouteBoard, router: Router, kv: KVCache) -> None:
+        self._board, self._router, self._kv = board, router, kv
+        self._retried: dict[Request, int] = {}
+        """These requests were computed up to these positions when a stage returned NaN."""
         self.failures = 0
         """Counts the failed attempts since the last batch that succeeded."""
+
+    def avoid_culprit(self, error: PeerError, active: Sequence[Request]) -> None:
+        if isinstance(error, Diverged):
+            self.discard_pages(active)
+            if not self._router.exclude(error):
+                for request in active:
+                    request.stalls.divergences += 1
+        elif not isinstance(error, Overflowed):
+            self._router.failed(error)
+
+    def discard_pages(self, affected: Sequence[Request]) -> None:
+        """Flush the KV cache, unless only a test is affected. The next opening flushes the other
+        stages too."""
+        if not all(request.is_test for request in affected):
+            self._kv.flush()
+
+    def find_nan(self, error: Overflowed, active: Sequence[Request]) -> Request | None:
+        """Try the standby of a stage that has returned NaN. If that has not helped, return the
+        request that is likely to be the cause: the one with the most tokens in flight."""
+        self.discard_pages(active)
+        in_flight = [each for each in active if each.scheduled > each.computed] or active
+        if error.node and not self._retried:
+            self._router.suspect = error.node
+            self._retried = {request: request.scheduled for request in in_flight}
+            return None
+        self._retried, self._router.suspect = {}, None
+        return max(in_flight, key=lambda each: each.scheduled - each.computed)
+
+    def forget(self, request: Request) -> None:
+        """Note that a request has ended. If it was being retried, that has proved nothing."""
+        if request in self._retried:
+            self._retried, self._router.suspect = {}, None
+
+    def record_progress(self, request: Request, now_s: float) -> None:
+        """Note that a batch of the request has succeeded. A stall ends only beyond the replay."""
+        if request in self._retried and request.computed >= self._retried[request]:
+            self._passed_nan(request)
+        request.stalls.failing_s = None
+        if request.computed <= request.reached:
+            return
+        request.reached = request.computed
+        request.stalls.setbacks = 0
+        if request.stalls.since_s is not None:
+            request.stalls.durations_s.append(now_s - request.stalls.since_s)
+            request.stalls.since_s = None
+
+    def _passed_nan(self, request: Request) -> None:
+        """Blame the suspect once all requests have got past its NaN."""
+        del self._retried[request]
+        if not self._retried:
+            why = "it has computed NaN, and a second attempt has not"
+            self._router.exclude(Diverged(why, self._router.suspect))
+            self._router.suspect = None
 
     def record_failure(
         self, active: Sequence[Request], began_s: float, now_s: float, patience_s: float
@@ -70,10 +129,8 @@ class Recovery:
         self, request: Request, error: PeerError, route: Route, patience_s: float
     ) -> FinishReason | CoeldError:
         """Return how a request ends that has been given up after this error."""
-        if isinstance(error, Diverged):
-            return WrongResult(
-                f"The answer was stopped because it may be wrong: {error}. {HARDWARE_ADVICE}"
-            )
+        if isinstance(error, Diverged | Excluded):
+            return wrong_result(str(error))
         if isinstance(error, CacheFull):
             return _out_of_memory(request, error, route)
         table = self._board.table
@@ -98,26 +155,22 @@ class Recovery:
         return now_s >= min(renewed_s, latest_s) and self.failures >= ATTEMPTS_MIN
 
 
-def record_progress(request: Request, now_s: float) -> None:
-    """Note that a batch of the request has succeeded. A stall ends only beyond the replay."""
-    request.stalls.failing_s = None
-    if request.computed <= request.reached:
-        return
-    request.reached = request.computed
-    request.stalls.setbacks = 0
-    if request.stalls.since_s is not None:
-        request.stalls.durations_s.append(now_s - request.stalls.since_s)
-        request.stalls.since_s = None
+def are_finite(logits: Rows, hidden: Rows) -> bool:
+    """Check a request's outputs. Logits other than the largest may be -inf. The hidden states count
+    too, because the LM head quantizes them, which can hide a NaN."""
+    return not len(logits) or bool(
+        np.isfinite(logits.max(axis=1)).all() & np.isfinite(hidden).all()
+    )
 
 
-def check_outputs(logits: Rows, hidden: Rows) -> WrongResult | None:
-    """Return an error if outputs are not finite. Logits other than the largest may be -inf. The
-    hidden states count too, because the LM head quantizes them, which can hide a NaN."""
-    if not len(logits) or (np.isfinite(logits.max(axis=1)).all() and np.isfinite(hidden).all()):
-        return None
-    return WrongResult(
-        "The answer was stopped because the model computed NaN or infinity. Its weights may be "
-        f"damaged, or a device may be faulty. {HARDWARE_ADVICE}"
+def wrong_result(why: str) -> WrongResult:
+    return WrongResult(f"The answer was stopped because it may be wrong: {why}. {HARDWARE_ADVICE}")
+
+
+def nan_error(is_alone: bool) -> WrongResult:
+    return (NanOnOneDevice if is_alone else WrongResult)(
+        "The answer was stopped because the model computed NaN or infinity. It may overflow on "
+        f"this input, its weights may be damaged, or a device may be faulty. {HARDWARE_ADVICE}"
     )
 
 

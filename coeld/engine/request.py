@@ -76,6 +76,8 @@ class Request:
     images: PromptImages | None = None
     optional: bool = False
     """Nobody waits for it, so it is cancelled when one of its devices has other work."""
+    is_test: bool = False
+    """It tests this device; see coeld.engine.bench.self_test."""
     is_remote: bool = False
     """Another device has forwarded it, and continues it elsewhere if it fails."""
     ticket: Ticket = NO_TICKET

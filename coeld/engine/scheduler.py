@@ -35,10 +35,10 @@ from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.engine.ngrams.prefetch import RowPrefetcher
 from coeld.engine.pass_times import PassTimes
 from coeld.engine.prompt_images import embed_with_images
-from coeld.engine.recovery import Recovery, check_outputs, record_progress
+from coeld.engine.recovery import Recovery, are_finite, nan_error, wrong_result
 from coeld.engine.request import FinishReason, Request
 from coeld.engine.request_stats import ExactSums
-from coeld.errors import CacheFull, CoeldError, Diverged, EngineGone, PeerBusy, PeerError
+from coeld.errors import CacheFull, CoeldError, EngineGone, Overflowed, PeerBusy, PeerError
 from coeld.sizing.context import COPY_PAGES
 from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
 from coeld.wire.fair_queue import FairQueue
@@ -116,7 +116,7 @@ class Scheduler:
         self.times = PassTimes()
         self._exact_sums = ExactSums()
         self._sharing = TimeSharing()
-        self._recovery = Recovery(self._board)
+        self._recovery = Recovery(self._board, self.router, local.kv)
 
     @property
     def token_s(self) -> float:
@@ -149,6 +149,8 @@ class Scheduler:
             self._end(request, None)
         if self._hand_over_by_s and self.active and not self._page_fills_by(self._hand_over_by_s):
             self._fail(EngineGone("it is stopping"), lambda request: request.is_remote)
+        if why := self.router.own_wrong_result():
+            self._fail(wrong_result(why), lambda request: not request.is_test)
         try:
             if self.active:
                 self._step(version)
@@ -291,15 +293,13 @@ class Scheduler:
             request.stats.count_tokens(segment, len(request.prompt))
             request.computed = segment.position + len(segment.keys) - len(flight.draft)
             prefilled = request.computed > request.reached and not request.generated
-            record_progress(request, now_s)
+            self._recovery.record_progress(request, now_s)
             self.latest = request.keys, request.computed
             if prefilled:
                 request.report_prefill(self._local.offloader.demand)
-            if error := check_outputs(rows[start:stop], hidden[start:stop]):
-                self._local.kv.flush()
-                if request.devices == {self._local.me}:
-                    self.router.exclude(Diverged("it has computed NaN or infinity", self._local.me))
-                self._end(request, error)
+            if not are_finite(rows[start:stop], hidden[start:stop]):
+                self._recovery.discard_pages([request])
+                self._end(request, nan_error(is_alone=request.devices == {self._local.me}))
             elif reason := request.consume(rows[start:stop], flight.draft):
                 self._end(request, reason)
             elif (drafter := self.drafter) and len(segments) == len(self.active) == 1:
@@ -360,6 +360,7 @@ class Scheduler:
         request.sequence = None
         if request.tag & PRIVATE and self.latest[0] is request.keys:
             self.latest = [], 0
+        self._recovery.forget(request)
         self._fitting += 1
         if isinstance(outcome, CoeldError):
             request.listener.failed(request, outcome)
@@ -372,7 +373,8 @@ class Scheduler:
     def _route(self) -> Route:
         """Return the best route. It is cached, because every token needs it."""
         held = self._local.experts.held
-        devices = self.router.avoided, self.router.needed
+        self.router.is_testing = any(request.is_test for request in self.active)
+        devices = self.router.avoided, self.router.needed, self.router.is_testing
         inputs = self._board.version, held.bits, held.requantized, held.cold, devices
         route = self._cached_route
         if route is None or inputs != self._route_inputs:
@@ -442,21 +444,23 @@ class Scheduler:
 
     def _recover(self, error: PeerError, version: int, began_s: float) -> None:
         """Close the pipeline, and prepare the next attempt."""
-        self._close(abort=True)
         recovery = self._recovery
+        overflowing = (
+            recovery.find_nan(error, self.active) if isinstance(error, Overflowed) else None
+        )
+        self._close(abort=True)
+        if overflowing:
+            self._end(overflowing, nan_error(is_alone=False))
+            return
         if isinstance(error, PeerBusy):
             self._local.activity.postpone()  # the next turn cancels the optional request
             return
         if isinstance(error, CacheFull) and len(self.active) > 1:
             self._preempt_newest()
             return
-        if isinstance(error, Diverged):
-            self._local.kv.flush()  # the next opening then flushes the other stages too
-            if not self.router.exclude(error):
-                for request in self.active:
-                    request.stalls.divergences += 1
-        else:
-            self.router.failed(error)
+        recovery.avoid_culprit(error, self.active)
+        if self.router.waits_for_hung(self._route()):
+            self._board.progressed_s = time.monotonic()
         hopeless = recovery.record_failure(self.active, began_s, time.monotonic(), self.patience_s)
         for request in hopeless:
             self._end(request, recovery.outcome(request, error, self._route(), self.patience_s))

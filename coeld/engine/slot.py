@@ -18,6 +18,7 @@ from typing import Final, assert_never
 
 from coeld.engine.activity import Activity
 from coeld.engine.bench.calibrate import KernelCalibration
+from coeld.engine.bench.self_test import self_test
 from coeld.engine.conversations.recall import Recall
 from coeld.engine.conversations.turns import TurnTracker
 from coeld.engine.distributed.client import PING_IDLE_S, Peers
@@ -25,14 +26,14 @@ from coeld.engine.distributed.connection import Introduction
 from coeld.engine.distributed.paths import Paths
 from coeld.engine.distributed.server import PeerServer
 from coeld.engine.distributed.tls import TlsTrust
-from coeld.engine.jobs import JobRunner, pausing
+from coeld.engine.jobs import JobRunner
 from coeld.engine.memory import disk_cache
 from coeld.engine.memory.budget import tokenizer_can_wait
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.loader import FAILURES, Loader
 from coeld.engine.open_model import OpenModel
+from coeld.engine.progress import PROGRESS, pausing
 from coeld.engine.pruning.pruner import Pruner
-from coeld.engine.watchdog import PROGRESS
 from coeld.host.heap import give_memory_back
 from coeld.ids import ModelHash, NodeId
 from coeld.store.manifest import Manifest
@@ -49,6 +50,7 @@ from coeld.wire.ipc.commands import (
     LoadExperts,
     OpenSlot,
     Prepare,
+    RunSelfTest,
     SetRoutes,
     SlotCommand,
     SlotRequest,
@@ -63,6 +65,7 @@ from coeld.wire.ipc.events import (
     ProtectionChanged,
     PruningChanged,
     RequestsCounted,
+    SelfTestEnded,
     SendEvent,
     ShareRecall,
     SlotOpened,
@@ -154,10 +157,10 @@ class EngineSlot:
         def change() -> None:
             with PROGRESS.waiting():
                 after.wait()
-            if isinstance(command, OpenSlot):
-                self._open(command.model, command.hash)
-            elif self.model is not None:
-                self._close()
+                if isinstance(command, OpenSlot):
+                    self._open(command.model, command.hash)
+                elif self.model is not None:
+                    self._close()
             done.set()
 
         self._calls.put(change)
@@ -184,6 +187,8 @@ class EngineSlot:
             case Prepare():
                 self._wants_text = True
                 self._calls.put(self._tend)
+            case RunSelfTest():
+                self._calls.put(self._test)
             case HandOver():
                 self._calls.put(lambda: self.model.scheduler.hand_over() if self.model else None)
             case _ if isinstance(command, SlotRequest):
@@ -235,6 +240,15 @@ class EngineSlot:
                 self._wants_text = False
                 self.jobs.prepare()
 
+    def _test(self) -> None:
+        def report(passed: bool | None) -> None:
+            self._send(SelfTestEnded(passed))
+
+        if model := self.model:
+            model.scheduler.submit(self_test(model.demand.vocab, model.context.tokens, report))
+        else:
+            report(None)
+
     def _adopt_schedules(self) -> None:
         if self.jobs.pruner and self.model and (table := self.model.board.table):
             self.jobs.pruner.adopt(table.schedules)
@@ -273,6 +287,7 @@ class EngineSlot:
             return
         self._kernels_name = services.calibration.kernels.name
         self._reported_backend = None
+        model.runner.speed = services.calibration.work_speed
         model.configure(self._options, lambda: services.calibration.kernels)
         self._report_backend(model)
         self.jobs.model = self._loader.model = model
@@ -317,8 +332,7 @@ class EngineSlot:
         self._services.server.rest(closed)
         loader_is_idle = threading.Event()
         self._loader.jobs.put(loader_is_idle.set)
-        with PROGRESS.waiting():
-            loader_is_idle.wait()
+        loader_is_idle.wait()
         gc.unfreeze()
         gc.collect()
         give_memory_back()
@@ -342,7 +356,7 @@ class EngineSlot:
     def _verify(self, experts: ExpertSet) -> None:
         """Check the kernels, and change the back end if they have failed in any slot."""
         calibration = self._services.calibration
-        calibration.verify(experts)
+        calibration.verify(experts, partial(pausing, self._send))
         kernels = calibration.kernels
         if kernels.name != self._kernels_name and (model := self.model) is not None:
             model.runner.read_layers()

@@ -8,7 +8,7 @@ except for one corruption in 4 billion. If it differs or cannot be stored, the s
 
 import hashlib
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
@@ -22,10 +22,21 @@ ATTRIBUTE: Final = "user.coeld.crc32"
 PIECE_BYTES: Final = 1 << 20
 """A piece of this size is still in the processor's cache when its checksum is computed."""
 
+OnRead = Callable[[int], None]
+"""Gets the size in bytes of each piece that was read."""
 
-def file_sha256(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+
+def ignore_read(_size_bytes: int) -> None:
+    pass
+
+
+def file_sha256(path: Path, on_read: OnRead = ignore_read) -> str:
+    digest = hashlib.sha256()
+    with FileIO(path) as file:
+        while piece := file.read(PIECE_BYTES):
+            digest.update(piece)
+            on_read(len(piece))
+    return digest.hexdigest()
 
 
 def keep_crc32(path: Path) -> None:
@@ -65,15 +76,18 @@ class ChecksumWriter:
         self._crc32 = crc32(piece, self._crc32)
 
 
-def is_sound(path: Path, sha256: str, memory: Sequence[memoryview] = ()) -> bool:
+def is_sound(
+    path: Path, sha256: str, memory: Sequence[memoryview] = (), on_read: OnRead = ignore_read
+) -> bool:
     """Returns whether a file is unaltered. If `memory` is given, the file is read into those
     pieces, which add up to its size. Raises OSError."""
     with FileIO(path) as file:
         kept, found = kept_crc32(file.fileno()), 0
         if not memory:
-            return (kept is not None and _crc32(file) == kept) or file_sha256(path) == sha256
+            has_crc32 = kept is not None and _crc32(file, on_read=on_read) == kept
+            return has_crc32 or file_sha256(path, on_read) == sha256
         for piece in memory:
-            found = _crc32(file, piece, found)
+            found = _crc32(file, piece, found, on_read)
         if file.tell() != sum(map(len, memory)) or file.read(1):
             return False
     return found == kept or pieces_sha256(memory) == sha256
@@ -97,11 +111,14 @@ def kept_crc32(file: int | Path) -> int | None:
     return None
 
 
-def _crc32(file: FileIO, memory: memoryview | None = None, found: int = 0) -> int:
+def _crc32(
+    file: FileIO, memory: memoryview | None = None, found: int = 0, on_read: OnRead = ignore_read
+) -> int:
     """Continues the crc32 `found` over the rest of the file, or over as much as fills `memory`."""
     at = 0
     buffer = memoryview(bytearray(PIECE_BYTES)) if memory is None else memory
     while got := file.readinto(buffer[at : at + PIECE_BYTES]):
         found = crc32(buffer[at : at + got], found)
         at += got if memory is not None else 0
+        on_read(got)
     return found

@@ -38,7 +38,7 @@ from coeld.errors import (
 )
 from coeld.ids import ModelHash
 from coeld.store import folders
-from coeld.store.checksums import is_sound, keep_crc32, pieces_sha256
+from coeld.store.checksums import ignore_read, is_sound, keep_crc32, pieces_sha256
 from coeld.store.integrity import manifest_files
 from coeld.store.manifest import Manifest, parse_manifest
 from coeld.store.shape import BlobRef, TensorRef
@@ -121,6 +121,8 @@ def size_text(count: int) -> str:
 
 class Store:
     """Manages the models of one device. Creating the object touches nothing on disk."""
+
+    on_read = staticmethod(ignore_read)
 
     def __init__(self, root: Path, reserve_bytes: int = 0) -> None:
         """Weights and downloads leave `reserve_bytes` free on the disk."""
@@ -285,7 +287,7 @@ class Store:
         """Returns whether a blob exists and is unaltered. If `memory` is given, the blob is read
         into those pieces, which add up to its size. Raises OSError."""
         try:
-            return self.has(ref) and is_sound(self.blob_path(ref), ref.sha256, memory)
+            return self.has(ref) and is_sound(self.blob_path(ref), ref.sha256, memory, self.on_read)
         except OSError as exc:
             if exc.errno not in (errno.ENOENT, errno.EIO):
                 raise

@@ -11,6 +11,7 @@ from coeld.sizing.context import SpillFault
 from coeld.sizing.facts import ModelDemand, Resources
 from coeld.sizing.lot_sets import LotForm
 from coeld.wire.demand import Install, Installed
+from coeld.wire.health import RelapseCause, RelapseRecord
 from coeld.wire.pruning import PruningState
 from coeld.wire.records import MeasuredLink, Message, NameClaim, TableHolding
 from coeld.wire.rollout import RolloutProgress
@@ -89,6 +90,8 @@ class CallFailed(Event, frozen=True):
 
 class ResourcesSampled(Event, frozen=True):
     resources: Resources
+    is_importing: bool = False
+    """An import, which ends by itself, may be what keeps the processor busy."""
 
 
 class LinksMeasured(Event, frozen=True):
@@ -107,6 +110,14 @@ class EngineStarted(SlotEvent, frozen=True):
 
 class EngineStopped(Event, frozen=True):
     """The engine died: nothing is held in memory any more."""
+
+    cause: RelapseCause | None = None
+    """This is None if it was told to stop."""
+
+
+class DeviceTested(Event, frozen=True):
+    passed: bool | None
+    """This is None if the test could not be run."""
 
 
 class LotsLoaded(SlotEvent, frozen=True):
@@ -334,6 +345,16 @@ class AssignSlot(SlotEffect, frozen=True):
     name: str
 
 
+class TestDevice(SlotEffect, frozen=True):
+    """Test this device with the slot's model; answered by DeviceTested or EngineStopped."""
+
+
+class SaveRelapses(Struct, frozen=True):
+    """Remember the count across restarts of the daemon."""
+
+    record: RelapseRecord
+
+
 class BeginRequest(Struct, frozen=True):
     request: int
     slot: int
@@ -359,4 +380,14 @@ class Report(Struct, frozen=True):
 
 
 Admission = BeginRequest | RefuseRequest
-Effect = Publish | Send | Connect | Disconnect | SlotEffect | Admission | DeleteModel | Report
+Effect = (
+    Publish
+    | Send
+    | Connect
+    | Disconnect
+    | SlotEffect
+    | Admission
+    | DeleteModel
+    | SaveRelapses
+    | Report
+)

@@ -10,6 +10,7 @@ from random import Random
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import FULL_PACE, NodeConfig, Pace
+from coeld.swarm import probation
 from coeld.swarm.deployment.fleet import LAN
 from coeld.swarm.events import (
     Admission,
@@ -18,6 +19,7 @@ from coeld.swarm.events import (
     BackendChosen,
     BrokersReached,
     CallFailed,
+    DeviceTested,
     Effect,
     EngineStopped,
     Event,
@@ -44,7 +46,7 @@ from coeld.swarm.slot import Slot
 from coeld.swarm.update.residency import Residency
 from coeld.wire.copying import updated
 from coeld.wire.demand import Priority
-from coeld.wire.health import GOSSIPED, HealthTable
+from coeld.wire.health import FAULTS, HealthTable, RelapseCause
 from coeld.wire.records import LINKS_MAX, Release
 from coeld.wire.status_node import NodeStatus
 
@@ -100,10 +102,10 @@ class Node:
                 self.perception.advertise(updated(me, pace=FULL_PACE))
         else:
             self._absorb(event, now)
-        if self.health:
-            self._share_health(self.health)
+        self._judge(now)
         if (
             received
+            and not self.perception.me.relapses.untested
             and now < self._due
             and self._is_unchanged(now)
             and self.perception.is_idle(self._due)
@@ -112,9 +114,12 @@ class Node:
         self.perception.membership.tick(now)
         if not self._is_unchanged(now):
             self._decide(now)
+        if self.health and self.perception.me.relapses.untested:
+            self._out += probation.order_test(self.perception, self.health, self.slots, now)
+            self._judge(now)
         self._out += self.perception.flush(now)
         out, self._out = self._out, []
-        self._due = min(self.perception.due, self._decide_at)
+        self._due = min(self.perception.due, self._decide_at, self.perception.relapses.due(now))
         return out
 
     def receive(self, received: MessageReceived, now: float) -> None:
@@ -171,12 +176,22 @@ class Node:
 
     # ---- the decision ----------------------------------------------------------------------
 
-    def _share_health(self, health: HealthTable) -> None:
-        perception, before = self.perception, health.having(*GOSSIPED)
-        health.adopt(record.findings for record in perception.present()[1:])
-        for node, why in health.having(*GOSSIPED).items():
+    def _judge(self, now: float) -> None:
+        if self.health:
+            self._adopt_findings(self.health)
+        self._out += probation.judge(self.perception, self.health, self.slots, now)
+        if self.health:
+            self._share_findings(self.health)
+
+    def _adopt_findings(self, health: HealthTable) -> None:
+        perception, before = self.perception, health.having(*FAULTS)
+        health.adopt({r.origin: r.findings for r in perception.present()[1:] if r.findings})
+        for node, why in health.having(*FAULTS).items():
             if node not in before:
                 self._out.append(Report(f"{perception.name_of(node)} is left out: {why}"))
+
+    def _share_findings(self, health: HealthTable) -> None:
+        perception = self.perception
         if (findings := health.shared()[:LINKS_MAX]) != perception.me.findings:
             perception.advertise(updated(perception.me, findings=findings))
         for slot in self.slots:
@@ -199,6 +214,16 @@ class Node:
         records = (each.record for each in self.perception.membership.members.values())
         if pace != FULL_PACE and shares_cpus(self.perception.me, filter(None, records)):
             return FULL_PACE
+        return pace
+
+    def _measured_pace(self, sample: Pace, is_importing: bool, now: float) -> Pace:
+        """Return the pace to advertise. A lasting slowdown that no program causes is a relapse."""
+        before, relapses = self.perception.me.pace, self.perception.relapses
+        pace = self._checked_pace(
+            self._pace.update(sample, now, relapses.exclusion_s, is_importing)
+        )
+        if pace.lasting and not (pace.busy or before.lasting):
+            relapses.add(RelapseCause.SLOW, now)
         return pace
 
     def _decide(self, now: float) -> None:
@@ -304,9 +329,9 @@ class Node:
                 self.perception.advertise(record)
             case CallFailed(node):
                 self.perception.membership.suspect(node, now)
-            case ResourcesSampled(resources):
+            case ResourcesSampled(resources, is_importing):
                 budget_bytes = self.squeeze.budget(resources, now)
-                pace = self._checked_pace(self._pace.update(resources.pace, now))
+                pace = self._measured_pace(resources.pace, is_importing, now)
                 record = updated(with_resources(me, resources, budget_bytes), pace=pace)
                 self.perception.advertise(record, urgent=pace != me.pace)
             case LinksMeasured(links):
@@ -314,7 +339,12 @@ class Node:
                 nodes = {node for swarm in swarms for node in swarm.records}
                 measured = with_links(me, links, nodes, LAN)
                 self.perception.advertise(measured, urgent=measured.probed != me.probed)
-            case EngineStopped():
+            case DeviceTested(passed) if self.health:
+                self._out += probation.tested(self.perception, self.health, passed, now)
+            case EngineStopped(cause):
+                self.perception.relapses.is_testing = False
+                if cause:
+                    self.perception.relapses.add(cause, now)
                 self.perception.advertise(updated(me, data_host="", data_port=0))
                 for slot in self.slots:
                     slot.close()

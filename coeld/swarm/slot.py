@@ -4,12 +4,13 @@ A slot sees each device as an `Offer`, as if its model were the only one. Deploy
 layout, update carries it out, and the slot advertises the outcome in its `ModelRecord`.
 """
 
+from functools import partial
 from typing import Final, NamedTuple
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand, NodeConfig
 from coeld.sizing.lot_sets import from_bytes, to_bytes
-from coeld.swarm.deployment.auction import Auction, Round
+from coeld.swarm.deployment.auction import Auction, BidderState, Round
 from coeld.swarm.deployment.slow_holders import changed_works, left_out
 from coeld.swarm.events import (
     Answered,
@@ -37,6 +38,7 @@ from coeld.swarm.events import (
 from coeld.swarm.perception.decode_speed import DecodeMeter
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.problems import lost_table, lost_weights, problems
+from coeld.swarm.perception.relapses import Relapses
 from coeld.swarm.perception.thresholds import RateMeter, moved
 from coeld.swarm.perception.workload import WorkloadMeter
 from coeld.swarm.snapshot import Offer, Swarm, offer_for
@@ -47,6 +49,7 @@ from coeld.swarm.update.holdings import Holdings
 from coeld.swarm.update.release import Rollout
 from coeld.swarm.update.switchover import Switchover
 from coeld.wire.copying import updated
+from coeld.wire.health import RelapseCause
 from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord
 from coeld.wire.rollout import Versions
 from coeld.wire.routes import RouteTable
@@ -70,9 +73,10 @@ class LoggedLayout(NamedTuple):
 class Placement:
     """Holds a model's state from the moment it is open until the engine closes it."""
 
-    def __init__(self, demand: ModelDemand, auction: Auction) -> None:
+    def __init__(self, demand: ModelDemand, auction: Auction, relapses: Relapses) -> None:
         self.demand, self.auction = demand, auction
-        self.switchover, self.holdings = Switchover(left_out), Holdings(demand)
+        self.switchover = Switchover(left_out)
+        self.holdings = Holdings(demand, partial(relapses.add, RelapseCause.LOAD))
         self.table = RouteTable(demand.model, None)
         self.table_at = -NEVER
         self.decode_meter = DecodeMeter()
@@ -167,6 +171,22 @@ class Slot:
         if (state := self.placement) is None:
             return False
         return bool(state.table.missing_bytes) or state.switchover.served == state.demand.all_lots
+
+    @property
+    def lacks_memory(self) -> bool:
+        return bool(self.placement and self.placement.table.missing_bytes)
+
+    @property
+    def is_ready_for_test(self) -> bool:
+        """Return whether the layout is settled, and this device has loaded its share of it."""
+        state, swarm = self.placement, self.swarm
+        if not (state and swarm and self.ready) or self.lacks_memory:
+            return False
+        layout = state.switchover.layout
+        if layout is None or layout != state.auction.outcome:
+            return False
+        is_settled = state.auction.state in (BidderState.STEADY, BidderState.WAITING)
+        return is_settled and swarm.me.origin not in swarm.lacking(layout)
 
     @property
     def exceeds_share(self) -> bool:
@@ -390,7 +410,7 @@ class Slot:
         self.perception.advertise(me)
         if demand is None:
             return
-        self.placement = Placement(demand, Auction(now + self.join_s))
+        self.placement = Placement(demand, Auction(now + self.join_s), self.perception.relapses)
         self._model_name = demand.name
         versions = self.rollout.versions
         self.advertise(updated(self.record, hash=demand.model, opening=False, versions=versions))

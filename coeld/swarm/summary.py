@@ -103,6 +103,8 @@ def why_idle(swarm: Swarm, layout: Layout, node: NodeId) -> str:
     """Explain why a device that has the model open has no primary block."""
     offer = swarm.records[node]
     standby = "; standby" if node in layout.devices else ""
+    if offer.device.relapses.barred:
+        return "keeps failing"
     if offer.model.failing or offer.device.sparing:
         return "cannot load weights" if offer.model.failing else "paused"
     if not swarm.demand.usable_bytes(swarm.room_bytes(node, offloading=layout.offloading)):

@@ -5,11 +5,11 @@ monotonic clock, and the later change wins. Findings that every member must act 
 """
 
 import math
-from collections.abc import Callable, Collection, Hashable, Iterable
+from collections.abc import Callable, Collection, Hashable, Mapping
 from enum import StrEnum
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from coeld.ids import NodeId
 
@@ -25,6 +25,8 @@ WAIT_S_MAX: Final = 300.0
 """One step of work that takes this long is stuck, not slow."""
 DISK_STALL_S: Final = 60.0
 """A disk that completes nothing for this long has failed. Anything shorter is waited out."""
+PAUSE_S_MAX: Final = 600.0
+"""A library call that cannot count its progress may take this long, on the slowest devices."""
 KEEP_S: Final = 60.0
 """Idle connections between members are kept for this long."""
 
@@ -36,6 +38,17 @@ class Condition(StrEnum):
     UNREACHABLE = "unreachable"
     WRONG = "wrong"
     HUNG = "hung"
+    PAUSED = "paused"
+    CRASHED = "crashed"
+
+
+class StepProgress(NamedTuple):
+    """Describes a running step of an engine; see coeld.engine.progress."""
+
+    id: int
+    finished: int
+    wait_limit_s: float
+    """The step has declared a wait of at most this length; 0 means that it waits for nothing."""
 
 
 class Exclusion(NamedTuple):
@@ -50,13 +63,44 @@ EXCLUSIONS: Final = {
     Condition.SILENT: Exclusion(5, 30),  # by then gossip has declared it dead, or a relay works
     Condition.FAILED: Exclusion(5, 5),
     Condition.UNREACHABLE: Exclusion(0, 30),
-    Condition.WRONG: Exclusion(60, 60),
+    Condition.WRONG: Exclusion(60, 60),  # normally the device takes it over long before
     Condition.HUNG: Exclusion(math.inf, math.inf),
+    Condition.PAUSED: Exclusion(0, 0),
+    Condition.CRASHED: Exclusion(math.inf, math.inf),
 }
 GOSSIPED: Final = {
     Condition.WRONG: "it has computed wrong results",
     Condition.HUNG: "its engine makes no progress",
+    Condition.PAUSED: "its engine has announced a pause",
+    Condition.CRASHED: "its engine has failed, and has not passed a test since",
 }
+FAULTS: Final = Condition.WRONG, Condition.HUNG, Condition.CRASHED
+
+
+class RelapseCause(StrEnum):
+    WRONG = "wrong"
+    DIED = "died"
+    HUNG = "hung"
+    LOAD = "load"
+    SLOW = "slow"
+
+
+RELAPSES_MAX: Final = 7
+
+
+class RelapseRecord(Struct, frozen=True, array_like=True):
+    """Holds what a device gossips about its own faults; see coeld.swarm.perception.relapses."""
+
+    count: Annotated[int, Meta(ge=0, le=RELAPSES_MAX)] = 0
+    cause: Annotated[str, Meta(pattern=r"^[a-z]{0,16}\Z")] = ""
+    """This is the RelapseCause of the latest."""
+    untested: bool = False
+    """It gets no work that others can do, until it passes a test."""
+    barred: bool = False
+    """That test is not due yet, so placement takes the device only as a last resort."""
+
+
+NO_RELAPSES: Final = RelapseRecord()
 
 
 class Finding(Struct, frozen=True):
@@ -109,11 +153,28 @@ class HealthTable:
         return [
             row
             for row in [*self._rows.values()]
-            if row.why and (not row.is_own or now_s < row.at_s + lasts_s(EXCLUSIONS[row.condition]))
+            if row.why
+            and (length_s := lasts_s(EXCLUSIONS[row.condition]))
+            and (not row.is_own or self._is_self_imposed(row) or now_s < row.at_s + length_s)
         ]
 
+    def _is_self_imposed(self, row: Finding) -> bool:
+        """Such a finding lasts until this device has passed a test."""
+        return row.node == self.me and row.condition is Condition.WRONG
+
+    @property
+    def is_accused(self) -> bool:
+        """Return whether another member gossips that this device has computed a wrong result."""
+        row = self._rows.get((self.me, Condition.WRONG, False))
+        return bool(row and row.why)
+
     def having(self, *conditions: Condition) -> dict[NodeId, str]:
-        return {row.node: row.why for row in self.findings() if row.condition in conditions}
+        return {row.node: row.why for row in self.current() if row.condition in conditions}
+
+    def current(self) -> list[Finding]:
+        """Return `findings`, and the conditions that exclude nobody."""
+        rows = (row for row in [*self._rows.values()] if row.why)
+        return self.findings() + [row for row in rows if not max(EXCLUSIONS[row.condition])]
 
     def excluded_ranks(self) -> dict[NodeId, str]:
         return {row.node: row.why for row in self.findings(lambda each: each.rank_s)}
@@ -127,8 +188,7 @@ class HealthTable:
         return [row.node for row in rows if row.condition is Condition.SILENT]
 
     def late(self) -> set[NodeId]:
-        rows = [*self._rows.values()]
-        return {row.node for row in rows if row.why and row.condition is Condition.LATE}
+        return self.having(Condition.LATE).keys() - self.having(Condition.PAUSED).keys()
 
     # Deadlines
 
@@ -147,7 +207,7 @@ class HealthTable:
     def ping_missed(self, node: NodeId, via: NodeId | None = None) -> float:
         """Call it repeatedly while a ping has no answer. Return the length of the silence."""
         silence_s = self.silence_s((node, via), self.ping_s)
-        if silence_s >= self.late_s and node not in self.late():
+        if silence_s >= self.late_s and node not in self.having(Condition.LATE):
             self.note(node, Condition.LATE, "it answers no pings")
         return silence_s
 
@@ -164,6 +224,8 @@ class HealthTable:
     def judge_rank(self, node: NodeId, via: NodeId | None, waited_s: float, limit_s: float) -> str:
         """Return why to stop waiting for an engine's data after `waited_s`, or "" to go on."""
         silence_s = min(waited_s, self.silence_s((node, via), waited_s))
+        if node in self.having(Condition.PAUSED):  # its pong may take a while after the pause
+            self._silences[node, via], silence_s = (0.0, self.clock()), 0.0
         if silence_s >= limit_s:
             return self._give_up(node, limit_s)
         if silence_s >= self.late_s and (why := self.having(Condition.SILENT).get(node)):
@@ -191,12 +253,16 @@ class HealthTable:
 
     def shared(self) -> tuple[tuple[NodeId, str], ...]:
         """Return this device's own findings that it is to gossip."""
-        rows = (row for row in self.findings() if row.is_own and row.condition in GOSSIPED)
+        rows = (row for row in self.current() if row.is_own and row.condition in GOSSIPED)
         return tuple(sorted((row.node, row.condition.value) for row in rows))
 
-    def adopt(self, gossip: Iterable[Collection[tuple[NodeId, str]]]) -> None:
-        """Take what the other present members have `shared`, in place of what they had before."""
-        now = {(node, Condition(c)) for each in gossip for node, c in each if c in GOSSIPED}
-        before = {(row.node, row.condition) for row in self.findings() if not row.is_own}
+    def adopt(self, gossip: Mapping[NodeId, Collection[tuple[NodeId, str]]]) -> None:
+        """Take what the other present members have `shared`, in place of what they had before. A
+        member that calls itself wrong has taken that finding over from this device."""
+        now = {(n, Condition(c)) for each in gossip.values() for n, c in each if c in GOSSIPED}
+        before = {(row.node, row.condition) for row in self.current() if not row.is_own}
         for row in sorted(now ^ before):
             self.note(*row, GOSSIPED[row[1]] if row in now else "", is_own=False)
+        for node, condition in sorted(now):
+            if condition is Condition.WRONG and (node, condition) in gossip.get(node, ()):
+                self.clear(node, condition)

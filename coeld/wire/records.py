@@ -46,6 +46,7 @@ from coeld.wire.demand import (
 )
 from coeld.wire.demand import VERSION_MAX as VERSION_MAX
 from coeld.wire.demand import Release as Release
+from coeld.wire.health import NO_RELAPSES, RelapseRecord
 from coeld.wire.pruning import NOT_MEASURED, PruningState
 from coeld.wire.rollout import NO_VERSIONS, Versions
 from coeld.wire.workload import NO_REQUESTS, MeasuredDecode, PeriodTotals, Rates, WorkloadSummary
@@ -305,18 +306,23 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     disk_full: bool = False
     """Less than its `device.disk_free_mb` is free."""
     findings: Annotated[tuple[tuple[Node, Name], ...], Meta(max_length=LINKS_MAX)] = ()
-    """It has found these devices hung or wrong; see coeld.wire.health."""
+    """It has found these devices, or itself, in these conditions; see coeld.wire.health."""
     pace: Pace = FULL_PACE
     """Its offer is this part of the speeds above."""
     cpu_mask: Counter = 0
     requests_max: Counter = 0
     """`NodeConfig` explains these two."""
+    relapse_record: RelapseRecord | None = None
+
+    @property
+    def relapses(self) -> RelapseRecord:
+        return self.relapse_record or NO_RELAPSES
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""
         speeds = self.kernel_mb_per_s, self.row_mb_per_s, self.cut_us, self.gpu, self.cores
         room = self.memory_budget_bytes, self.offload_bytes, self.offload_mb_per_s
-        limits = self.sparing, self.requantize_off, self.spans_off
+        limits = self.sparing, self.requantize_off, self.spans_off, self.relapses
         models = [model.market() for model in self.models]
         return self.incarnation, speeds, self.pace, room, limits, self.links, self.probed, models
 

@@ -53,6 +53,10 @@ class MemberStatus(Struct, kw_only=True):
     speed_percent: int = 100
     busy: bool = False
     """These two are its `Pace`, which the speeds include."""
+    relapses: int = 0
+    relapse_cause: str = ""
+    untested: bool = False
+    """These three are of its `RelapseRecord`."""
     requests_max: int = 0
     celsius: int = 0
     kernel_mb_per_s: int

@@ -1,21 +1,30 @@
 """Injects faults into a real engine. Each is on while a file of its name is in the device's folder.
 
     hang    its scheduler sleeps, while it still answers pings
+    spin    each pass computes for ever, in C and without the GIL
+    die     it is killed in each pass
+    nan     its embeddings are NaN
     wrong   its checksums differ from those of the other ranks
+    board   each token of a pass takes 30 ms longer
     slow    each turn of its scheduler takes 50 ms longer, which is about a board's pace
 
 The engine also appends to the file `opened` how many tokens it has to compute of each request that
-it opens again. Agent and engine append a line to `connected` for each connection for a request,
-and to `found` for each finding of their own in the health table.
+it opens again, and with `board` to `passes` the position of each pass. Agent and engine append a
+line to `connected` for each connection for a request, and to `found` for each finding of their own
+in the health table.
 """
 
 import json
+import os
+import signal
 import sys
 import time
+import zlib
 from pathlib import Path
 
 SITECUSTOMIZE = "import runpy\n\nrunpy.run_path({source!r})['install']({folder!r})\n"
 SLOW_S = 0.05
+BOARD_TOKEN_S = 0.03
 
 
 def prepare(folder: Path) -> Path:
@@ -55,6 +64,8 @@ def install(name: str) -> None:
         return
     from coeld.engine.distributed.client import Peer
     from coeld.engine.distributed.mesh import Mesh
+    from coeld.engine.distributed.rank import Rank
+    from coeld.engine.model.runner import Runner
     from coeld.engine.request import Request
     from coeld.engine.scheduler import Scheduler
 
@@ -69,9 +80,27 @@ def install(name: str) -> None:
             record("opened", len(request.tokens) - min(cached))
 
     before(Scheduler, "turn", delay)
+    before(Rank, "hidden_states", lambda _rank, batch, *_: _disturb_pass(folder, batch))
+    embed = Runner.embed
+    Runner.embed = lambda *a: embed(*a) * float("nan") if (folder / "nan").exists() else embed(*a)
     before(Request, "open", count)
     before(Peer, "__init__", lambda *_: record("connected", "engine"))
     gather = Mesh.gather_results
     Mesh.gather_results = lambda mesh, checksum, *rest: gather(
         mesh, checksum ^ (folder / "wrong").exists(), *rest
     )
+
+
+def _disturb_pass(folder: Path, batch) -> None:
+    from coeld.engine.progress import PROGRESS
+
+    while (folder / "spin").exists():
+        zlib.crc32(bytes(1 << 22))
+    if (folder / "die").exists():
+        os.kill(os.getpid(), signal.SIGKILL)
+    if (folder / "board").exists():
+        with (folder / "passes").open("a") as lines:
+            print(batch.segments[0].position, file=lines)
+        for _token in batch.segments[0].keys:
+            time.sleep(BOARD_TOKEN_S)
+            PROGRESS.advance()

@@ -1,15 +1,16 @@
-"""Simulates an engine's passes and pings. Its health table, router, watchdog and queue are real."""
+"""Simulates an engine's passes and pings. Its health table, router, counters and queue are real."""
 
 import asyncio
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from types import SimpleNamespace
 
 from coeld.engine.distributed.board import RouteBoard
 from coeld.engine.distributed.client import DOUBT_S, PING_IDLE_S
 from coeld.engine.distributed.router import Router
-from coeld.engine.watchdog import Progress, Watchdog
+from coeld.engine.progress import StepCounter
 from coeld.errors import (
     CoeldError,
     Diverged,
@@ -22,7 +23,7 @@ from coeld.errors import (
 from coeld.ids import NodeId
 from coeld.swarm.sim.device import SimDevice
 from coeld.wire.fair_queue import FairQueue
-from coeld.wire.health import PING_S, STEP_S_MAX, Condition, HealthTable
+from coeld.wire.health import DISK_STALL_S, PING_S, STEP_S_MAX, Condition, HealthTable
 from coeld.wire.ipc import commands, events
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.layout import ranks
@@ -54,6 +55,20 @@ class _Request:
     tokens: list[int]
 
 
+@dataclass
+class Faults:
+    """Holds what is wrong with a board. It outlasts engines and agents."""
+
+    hangs: bool = False
+    miscomputes: bool = False
+    dies: bool = False
+    """The engine is killed in every pass."""
+    dies_in_answers: bool = False
+    """It passes its tests, which need less memory."""
+    disk_stalls: bool = False
+    """Each pass waits for an expert on the disk."""
+
+
 class SimEngine:
     def __init__(
         self,
@@ -62,14 +77,15 @@ class SimEngine:
         engines: Mapping[NodeId, "SimEngine"],
         deadline_s: float,
         send: Callable[[events.EngineEvent], None],
+        faults: Faults,
+        on_death: Callable[[], None],
     ) -> None:
         self._world, self._device, self._engines, self._send = world, device, engines, send
         self.process = Process()
-        self.hangs = self.miscomputes = False
+        self.faults, self._on_death = faults, on_death
         self.health = HealthTable(device.id, deadline_s, lambda: world.now)
         self.health.on_change = lambda finding: send(events.HealthChanged(finding))
-        self._progress, self._board = Progress(), RouteBoard()
-        self._watchdog = Watchdog(self.health, self._progress, lambda: not self.hangs)
+        self._steps, self._board = set[StepCounter](), RouteBoard()
         shape = world.demand.layers, world.demand.experts
         self._held = held = SimpleNamespace(shape=shape, requantized=0, whole=(), cold=0)
         self._router = Router(self.health, self._board, SimpleNamespace(held=held))
@@ -82,8 +98,9 @@ class SimEngine:
     def handle(self, command: commands.EngineCommand) -> None:
         match command:
             case commands.Ping():
-                self._watchdog.check()
-                self._send(events.Pong())
+                self._send(events.Pong(steps=tuple(step.report() for step in self._steps)))
+            case commands.RunSelfTest():
+                self.process.spawn(self._test())
             case commands.SetHealth(finding):
                 self.health.merge(finding)
             case commands.WatchPeer(node=node, is_overdue=True):
@@ -121,64 +138,103 @@ class SimEngine:
 
     # The scheduler
 
+    @contextmanager
+    def _step(self) -> Iterator[StepCounter]:
+        self._steps.add(step := StepCounter())
+        step.count.value = int(1000 * self._world.now)  # its address may be that of an earlier one
+        try:
+            yield step
+        finally:
+            self._steps.remove(step)
+
+    def _follow_table(self) -> None:
+        if self._device.table and self._device.table is not self._board.table:
+            self._router.follow(self._device.table)
+            self._board.pin(self._device.table)
+
     async def _schedule(self) -> None:
         worked_s = self._world.now
         while True:
-            if self._device.table and self._device.table is not self._board.table:
-                self._router.follow(self._device.table)
-                self._board.pin(self._device.table)
+            await asyncio.sleep(TOKEN_S)
+            self._follow_table()
             while request := self._waiting.pop(lambda _client: len(self._active) < REQUESTS_MAX):
                 self._active.append(request)
                 self._reply(request, PromptProgress(0, 0))
+            if why := self._router.own_wrong_result():
+                self._fail(WrongResult(why))
             try:
-                with self._progress.step():
-                    await asyncio.sleep(TOKEN_S)
-                    if self._active:
-                        await self._pass()
+                nodes = await self._pass(is_test=False) if self._active else []
+                for request in [*self._active] if nodes else ():
+                    self._emit(request, nodes)
                 worked_s = self._world.now
             except Diverged as error:
                 if not self._router.exclude(error):
                     self._fail(WrongResult(str(error)))
             except PeerError as error:
                 self._router.failed(error)
+                if self._router.waits_for_hung(self._router.route()):
+                    worked_s = self._world.now
                 if self._world.now - worked_s > PATIENCE_S:
                     self._fail(NotCovered(str(error)))
 
-    async def _pass(self) -> None:
-        await self._compute()
+    async def _test(self) -> None:
+        self._follow_table()
+        passed = None
+        try:
+            passed = bool(await self._pass(is_test=True))
+        except Diverged as error:
+            passed = None if self._router.exclude(error) else False
+        except PeerError as error:
+            self._router.failed(error)
+        self._send(events.SelfTestEnded(passed))
+
+    async def _pass(self, is_test: bool) -> list[NodeId]:
+        """Return the devices that have computed it."""
+        await self._compute(is_test)
         is_whole = self._device.warm == self._world.demand.all_lots
         self._held.whole = range(self._world.demand.layers * is_whole)
-        self._router.check(route := self._router.route())
+        self._router.is_testing = is_test
+        route, self._router.is_testing = self._router.route(), False
+        self._router.check(route)
         nodes = [node for stage in route.stages for node in ranks(stage)]
-        await self._await_ranks([node for node in nodes if node != self._device.id])
-        if wrong := [node for node in nodes if self._engines[node].miscomputes]:
+        await self._await_ranks([node for node in nodes if node != self._device.id], is_test)
+        if wrong := [node for node in nodes if self._engines[node].faults.miscomputes]:
             raise Diverged("it has diverged", wrong[0] if 2 * len(wrong) < len(nodes) else None)
-        for request in [*self._active]:
-            self._emit(request, nodes)
+        return nodes
 
-    async def _compute(self) -> None:
-        with self._progress.step():
-            while self.hangs:  # noqa: ASYNC110
+    async def _compute(self, is_test: bool) -> None:
+        if self.faults.dies or (self.faults.dies_in_answers and not is_test):
+            self._on_death()
+            await asyncio.sleep(0)
+        with self._step() as step:
+            while self.faults.hangs or self.faults.disk_stalls:
+                step.wait_limits_s = [] if self.faults.hangs else [DISK_STALL_S]
                 await asyncio.sleep(TOKEN_S)
 
-    async def _await_ranks(self, nodes: Sequence[NodeId]) -> None:
+    async def _await_ranks(self, nodes: Sequence[NodeId], is_test: bool) -> None:
         engines, waited_s = {node: self._engines[node] for node in nodes}, 0.0
-        stuck = {n: e.process.spawn(e._compute()) for n, e in engines.items() if e.hangs}
-        while True:
-            for node in [*filter(self._reaches, engines)]:
-                if not engines[node].process.is_alive:
-                    raise PeerGone("connection lost", node)
-                if engines[node].process.runs and (node not in stuck or stuck[node].done()):
-                    del engines[node]
-            if not engines:
-                return
-            await asyncio.sleep(STEP_S_MAX)
-            waited_s += STEP_S_MAX
-            self._progress.has_waited = True
-            self._want_pings([*(self._engines if waited_s >= PING_S + DOUBT_S else engines)])
-            for node in engines:
-                if why := self.health.judge_rank(node, None, waited_s, self.health.deadline_s):
-                    raise PeerSlow(why, node)
+        passes = {
+            node: engine.process.spawn(engine._compute(is_test))
+            for node, engine in engines.items()
+            if engine.process.is_alive and engine.faults != Faults()
+        }
+        with self._step() as step:
+            while True:
+                await asyncio.sleep(0)
+                for node in [*filter(self._reaches, engines)]:
+                    if not engines[node].process.is_alive:
+                        raise PeerGone("connection lost", node)
+                    if engines[node].process.runs and (node not in passes or passes[node].done()):
+                        del engines[node]
+                if not engines:
+                    return
+                await asyncio.sleep(STEP_S_MAX)
+                waited_s += STEP_S_MAX
+                step.count.value += 1
+                self._want_pings([*(self._engines if waited_s >= PING_S + DOUBT_S else engines)])
+                for node in engines:
+                    if why := self.health.judge_rank(node, None, waited_s, self.health.deadline_s):
+                        raise PeerSlow(why, node)
 
     def _emit(self, request: _Request, nodes: Sequence[NodeId]) -> None:
         if len(request.tokens) < request.ask.max_tokens:

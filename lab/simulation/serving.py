@@ -16,26 +16,28 @@ from unittest.mock import patch
 from starlette.applications import Starlette
 
 from coeld.agent.api.coordinating import Coordinating
-from coeld.agent.engine_client import PING_S, EngineClient
+from coeld.agent.engine_client import PING_S, RESTART_S, EngineClient
 from coeld.agent.forwarding import members
 from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.forwarding.window import RequestWindow
 from coeld.errors import CoeldError, FetchFailed
 from coeld.ids import NodeId
 from coeld.settings.engine import EngineSettings
+from coeld.swarm.events import Effect, SaveRelapses, TestDevice
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim.device import SimDevice, SimStalls, Spec
 from coeld.swarm.sim.world import MODEL
 from coeld.wire.fair_queue import Ticket
-from coeld.wire.health import STEP_S_MAX, Finding
-from coeld.wire.ipc.commands import EngineCommand
+from coeld.wire.health import NO_RELAPSES, STEP_S_MAX, Finding, RelapseRecord
+from coeld.wire.ipc.commands import EngineCommand, SetHealth
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.requests import Admitted, Done, GenerationRequest, TextDelta
-from lab.simulation.engine import SimEngine, next_token
+from lab.simulation.engine import Faults, SimEngine, next_token
 from lab.simulation.simulated import World
 from lab.simulation.virtual_loop import Process, VirtualLoop
 
 DEMAND = replace(MODEL, layers=12, top_k=2, lot_bytes=40_000_000, hidden=256).carrying()
+ENGINE_START_S = 2.0
 NO_SOCKET = socket.socket()
 NO_SOCKET.close()
 
@@ -86,14 +88,14 @@ class Member:
             calibration="",
             call_deadline_ms=deadline_ms,
         )
-        self._client = client = _EngineClient(options, partial(world.feed, device))
-        to_agent = partial(self.agent.send, client._handle)
-        client.engine = SimEngine(world, device, swarm.engines, deadline_ms / 1000, to_agent)
-        self.engine = swarm.engines[self.id] = client.engine
+        self._client = client = _EngineClient(options, partial(world.after, 0, world.feed, device))
+        self.faults = swarm.faults[self.id]
+        self.engine_deaths = 0
+        device.node.perception.relapses.restore(swarm.saved_relapses.get(self.id, NO_RELAPSES))
         self.health = device.node.health = client.health
         self.health.clock, merge = lambda: world.now, self.health.merge
         self.health.merge = lambda finding: (swarm.findings.append(finding), merge(finding))
-        client.slots[0].model, client.slots[0].serves = DEMAND, (DEMAND.name, 4096)
+        self._start_engine()
         self._window = RequestWindow()
         self._forwarder = Forwarder(
             device.node,
@@ -123,10 +125,41 @@ class Member:
         self.engine.process.kill()
         self._swarm.world.crash(self.device)
 
+    def kill_engine(self) -> None:
+        if self.engine.process.is_alive:
+            self.engine.process.kill()
+            self.agent.spawn(self._restart_engine())
+
+    def _start_engine(self) -> None:
+        swarm, client = self._swarm, self._client
+        to_agent, deadline_s = partial(self.agent.send, client._handle), self.deadline_ms / 1000
+        self.engine = client.engine = swarm.engines[self.id] = SimEngine(
+            swarm.world,
+            self.device,
+            swarm.engines,
+            deadline_s,
+            to_agent,
+            self.faults,
+            self.kill_engine,
+        )
+        client._address, client._was_killed = ("", 0), False
+        client.slots[0].model, client.slots[0].serves = DEMAND, (DEMAND.name, 4096)
+        for finding in self.health.current():
+            client._send(SetHealth(finding))
+
+    async def _restart_engine(self) -> None:
+        self.engine_deaths += 1
+        self._swarm.world._empty(self.device)
+        self._client._gone()
+        await asyncio.sleep(RESTART_S[0] + ENGINE_START_S)
+        self._start_engine()
+        self._swarm.world.start_engine(self.device, self.device.life)
+
     async def _watch_engine(self) -> None:
         while True:
             await asyncio.sleep(PING_S)
-            self._client.probe()
+            if self.engine.process.is_alive and not self._client._check():
+                self.kill_engine()
 
     async def _answer(self, answer: Answer) -> None:
         events = self._forwarder.generate(self._client.slots[0], answer.ask, lambda _name: None)
@@ -217,6 +250,15 @@ class ServingSwarm:
         self.answers: list[Answer] = []
         self.findings: list[Finding] = []
         """Lists every change of any member's health table."""
+        self.faults = {node: Faults() for node in self.world.devices}
+        self.saved_relapses: dict[NodeId, RelapseRecord] = {}
+        self.world.watchers.append(self._perform)
+
+    def _perform(self, _world: World, device: SimDevice, effect: Effect) -> None:
+        if isinstance(effect, TestDevice):
+            self.members[device.id]._client.test(effect.slot)
+        elif isinstance(effect, SaveRelapses):
+            self.saved_relapses[device.id] = effect.record
 
     def start(self, device: SimDevice, deadline_ms: int) -> None:
         self.world.start(device)

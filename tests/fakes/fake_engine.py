@@ -82,6 +82,8 @@ class FakeEngine:
                 self.requests.pop(ident, None)
             case commands.Ping():
                 self.send(events.Pong())
+            case commands.RunSelfTest():
+                self.send(events.SelfTestEnded(True))
             case commands.GetStats():
                 self.send(self.stats())
             case commands.Generate(slot, ident, ask):

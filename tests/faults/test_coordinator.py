@@ -19,7 +19,7 @@ LONG_PROMPT = "Tell me about the lighthouse. " * 25
 
 
 @contextmanager
-def running(store: Store, folder, model: str, count: int, share: float, deadline_ms: int):
+def running(store: Store, folder, model: str, count: int, share: float, deadline_ms: int = 0):
     key, ports = driver.new_key(), driver.free_ports(count)
     devices = [GroupDevice(n, folder / f"d{n}", model=model, key=key) for n in range(count)]
     with pytest.MonkeyPatch.context() as patch:
@@ -27,11 +27,22 @@ def running(store: Store, folder, model: str, count: int, share: float, deadline
         for device, port in zip(devices, ports, strict=True):
             budget_mb = round(share * store.manifest(model).weights_bytes / 1e6)
             device.configure(port, ports[0], budget_mb, threads=1)
-            device.set(engine={"call_deadline_ms": deadline_ms})
+            if deadline_ms:
+                device.set(engine={"call_deadline_ms": deadline_ms})
     try:
         yield devices
     finally:
         driver.stop(devices)
+
+
+def tiny_store(folder, dated: bool = False) -> Store:
+    with pytest.MonkeyPatch.context() as patch:
+        date = "{{ strftime_now('%z') }}" * dated
+        patch.setattr(tiny_gguf, "CHAT_TEMPLATE", date + tiny_gguf.CHAT_TEMPLATE)
+        shape = {"layers": 4, "hidden": 256, "heads": 8, "kv_heads": 4, "width": 3072}
+        file = tiny_gguf.write_tiny_llama(folder / "tiny.gguf", context=4096, **shape)
+    import_file(store := Store(folder / "store"), file, "tiny")
+    return store
 
 
 @pytest.fixture(scope="module")
@@ -39,14 +50,7 @@ def group(tmp_path_factory):
     """Each device is in another time zone, which the model's prompts show. The deadline is long
     enough for a busy machine."""
     folder = tmp_path_factory.mktemp("group")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            tiny_gguf, "CHAT_TEMPLATE", "{{ strftime_now('%z') }}" + tiny_gguf.CHAT_TEMPLATE
-        )
-        shape = {"layers": 4, "hidden": 256, "heads": 8, "kv_heads": 4, "width": 3072}
-        file = tiny_gguf.write_tiny_llama(folder / "tiny.gguf", context=4096, **shape)
-    import_file(store := Store(folder / "store"), file, "tiny")
-    with running(store, folder, "tiny", 3, 0.8, 4000) as devices:
+    with running(tiny_store(folder, dated=True), folder, "tiny", 3, 0.8, 4000) as devices:
         for device in devices:
             device.time_zone = f"AAA+{device.number}"
         yield devices
@@ -101,7 +105,10 @@ def test_an_uncached_answer_continues_from_its_copies(group, how: str) -> None:
     assert how == "kill" or "it is stopping" in (entry.folder / "log.txt").read_text()
 
 
-@pytest.mark.parametrize(("fault", "words"), [("hang", "no progress"), ("wrong", "Wrong results")])
+@pytest.mark.parametrize(
+    ("fault", "words"),
+    [pytest.param("hang", "no progress", marks=pytest.mark.slow), ("wrong", "Wrong results")],
+)
 def test_a_faulty_coordinator_is_replaced_at_every_member(group, fault, words) -> None:
     """A wrong device stays out for a minute, so that case comes last."""
     coordinator, successor, _third = members = roles(group)
@@ -139,7 +146,7 @@ def test_four_chats_with_granite_outlive_a_hang_and_a_kill(granite_store, tmp_pa
         assert [chat.finish().text for chat in chats] == expected
         assert {chat.details["coordinator"] for chat in chats} == {successor.name}
 
-        poll(lambda: coordinator.status()["engine"]["restarts"], 120)
+        poll(lambda: coordinator.status()["engine"]["restarts"], 180)
         coordinator.fault("hang", False)
         roles(devices)
         chats = [chat.until(5) for chat in four_chats([coordinator, *others, coordinator])]

@@ -233,7 +233,7 @@ def test_a_disk_that_hangs_ends_the_answer(store) -> None:
     device = offloading(store, 0)
     with (
         patch.object(ReadQueue, "submit", return_value=1),
-        patch.object(reader, "READ_S_MAX", 0.05),
+        patch.object(reader, "DISK_STALL_S", 0.05),
     ):
         _lost, said = failing(device)
     assert "completed no read" in said

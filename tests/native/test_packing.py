@@ -36,7 +36,7 @@ def added(data: bytes, before: np.ndarray) -> np.ndarray | None:
     """None: it was refused."""
     source, sums = fenced(data), fenced(before.tobytes()).view(np.float64)
     taken = KERNELS.coeld_unpack(source.ctypes.data, len(data), sums.ctypes.data, len(sums))
-    return sums if taken else None
+    return sums if taken == 1 else None
 
 
 def numbers(bits: int, count: int = BLOCK) -> np.ndarray:

@@ -6,6 +6,8 @@ from random import Random
 import pytest
 
 from coeld.agent.forwarding.choice import candidates
+from coeld.engine.bench.work_speed import SAMPLE_NS, WorkSpeed
+from coeld.host.cpu.contention import RunnableTime
 from coeld.sizing.facts import FULL_PACE, CoreShare, Pace
 from coeld.swarm.auction_status import describe_auction
 from coeld.swarm.deployment.cost import CostModel
@@ -14,9 +16,10 @@ from coeld.swarm.deployment.price import times
 from coeld.swarm.events import Answered, ResourcesSampled
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.node_status import predicted_token_us, token_time
+from coeld.swarm.sim.device import Spec
 from coeld.ui.render.auction import auction_text
 from coeld.wire.layout import shares, stages
-from lab.simulation.fleets import WIFI, granite, settle, spec, world_of
+from lab.simulation.fleets import WIFI, granite, qwen, settle, spec, world_of
 from lab.simulation.simulated import unbroken
 from tests.harness.seeds import seeds
 
@@ -155,3 +158,42 @@ def test_requests_beyond_requests_max_are_priced_as_waiting():
     model = CostModel(fleet_of(granite(), device.node.slots[0].swarm.present))
     two, eight = (times(model, stages(device.table.layout.primary), device.id, n) for n in (2, 8))
     assert eight.decode_ns == 4 * two.decode_ns
+
+
+@pytest.mark.parametrize("hours", [1, pytest.param(24, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("idle_speed", "moves_max"), [(0.4, 2), (1.0, 14)], ids=["steady", "heat"])
+def test_a_throttled_board_is_measured_before_it_is_believed(idle_speed, moves_max, hours):
+    """It computes at 40 %. One that is only hot has its full speed for a minute after a rest."""
+    pis = [Spec(6_900_000_000, 11_400, 80, offload_bytes=10**11)] * 4
+    world = world_of(0, qwen(), pis, LAN, config=replace(RARE_BEATS, spans=False))
+    world.start_all()
+    world.run(900)
+    other, *_, slow = world.up()
+    speed, throttled_s = WorkSpeed(lambda: world.now, RunnableTime), world.now + 20
+    first, hot_s = other.table.layout.generation, throttled_s
+    while world.now < throttled_s + hours * 3600:
+        layout = other.table.layout
+        if slow.id in layout.holders - other.table.absent:
+            for _ in range(4):
+                neurons = 1000 if world.now < hot_s else 400
+                speed.add(shares(layout.primary, qwen().experts)[slow.id], neurons, SAMPLE_NS)
+        elif speed.is_stale:
+            speed.remeasure(lambda: idle_speed)
+        if idle_speed == 1 and slow.id not in layout.holders - other.table.absent:
+            hot_s = world.now + 60
+        live(world, slow, Pace(round(100 * speed.factor)), 4, step_s=4)
+    assert 1 <= other.table.layout.generation - first <= moves_max
+    relapses = slow.node.perception.me.relapses
+    assert (relapses.cause, relapses.count > 1) == ("slow", idle_speed == 1)
+    assert idle_speed == 1 or slow.node.perception.me.pace.percent == 40
+
+
+def test_an_import_is_no_lasting_load():
+    world = swarm_of(2, 0.8, spans=False)
+    importing, before = world.up()[-1], moved(world)
+    for _ in range(300):
+        sample = replace(importing.spec.resources(), pace=THIRD)
+        world.feed(importing, ResourcesSampled(sample, is_importing=True))
+        world.run(2)
+    live(world, importing, THIRD, 10)
+    assert (importing.node.perception.me.pace, moved(world)) == (THIRD, before)

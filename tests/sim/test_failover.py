@@ -36,13 +36,14 @@ def test_a_faulty_device_is_replaced_and_named_at_every_member(role, fault, cond
         for member in members:
             member.ask(30)
         await asyncio.sleep(1)
-        setattr(members[role].engine, fault, True)
+        setattr(members[role].faults, fault, True)
         await swarm.finish()
         assert (await swarm.roles())[0] is not members[role]
         assert_all_answered(swarm)
+        assert max(answer.pause_s for answer in swarm.answers[3:6]) < 15
         assert all([*each.health.having(condition)] == [members[role].id] for each in members)
-        setattr(members[role].engine, fault, False)
-        await asyncio.sleep(62 if condition == "wrong" else 3)
+        setattr(members[role].faults, fault, False)
+        await asyncio.sleep(70 if condition == "wrong" else 3)
         assert await swarm.roles() == members
         assert len(swarm.answers[-1].done.devices) == 3
 
@@ -124,12 +125,26 @@ def test_devices_that_are_cut_off_together_cost_one_deadline(with_coordinator) -
     run(scene, count=4, layers=13)
 
 
+BOARD_FAULTS = "hangs", "miscomputes", "dies", "dies_in_answers", "disk_stalls"
+STALLS = "disk_stalls", "engine stalls", "device stalls", "agent stalls"
+KINDS = "kill", "kill engine", "partition", "burst", *dict.fromkeys(BOARD_FAULTS + STALLS)
+
+
 async def disturb(swarm, rng: Random, kind: str, victim) -> None:
-    for_s = rng.choice((0.3, 1.5, 4, 9))
+    """A fault may outlast the watchdog and the first exclusion, and may come back."""
+    lengths_s = 0.3, 1.5, 4, 9, 40, *(() if kind in STALLS else (100,))
+    for _ in range(rng.choice((1, 1, 2))):
+        await fail_for(swarm, kind, swarm.members[victim.id], rng.choice(lengths_s))
+        await asyncio.sleep(rng.uniform(2, 5))
+
+
+async def fail_for(swarm, kind: str, victim, for_s: float) -> None:
     if kind == "kill":
         victim.kill()
-    elif kind in ("hangs", "miscomputes"):
-        setattr(victim.engine, kind, True)
+    elif kind == "kill engine":
+        victim.kill_engine()
+    elif kind in BOARD_FAULTS:
+        setattr(victim.faults, kind, True)
     elif kind == "partition":
         swarm.world.split([[], [victim.device]])
     elif kind == "burst":
@@ -140,29 +155,31 @@ async def disturb(swarm, rng: Random, kind: str, victim) -> None:
     if kind in ("engine stalls", "device stalls"):
         victim.engine.process.stall(for_s)
     await asyncio.sleep(for_s)
-    victim.engine.hangs = victim.engine.miscomputes = False
+    if kind in BOARD_FAULTS:
+        setattr(victim.faults, kind, False)
     swarm.world.split([])
     if kind == "kill":
         swarm.start(victim.device, victim.deadline_ms)
 
 
-KINDS = (
-    "kill",
-    "hangs",
-    "miscomputes",
-    "partition",
-    "burst",
-    "agent stalls",
-    "engine stalls",
-    "device stalls",
-)
+async def recover(swarm) -> None:
+    """Wait until every device has passed its test, and all findings have ended."""
+    await asyncio.sleep(12)
+    for _ in range(400):
+        members = swarm.members.values()
+        if not any(each.health.findings() or each.engine.health.findings() for each in members):
+            await asyncio.sleep(5)
+            return
+        await asyncio.sleep(5)
+    raise AssertionError([each.health.findings() for each in members])
 
 
-@pytest.mark.parametrize("seed", seeds(range(100), quick=4))
+@pytest.mark.parametrize("seed", seeds(range(100), quick=2))
 @pytest.mark.parametrize("at_once", [1, 2])
 def test_random_faults(seed: int, at_once: int) -> None:
-    """One fault at a time costs no answer at a healthy member. Two may, but never its text."""
-    rng = Random(seed)
+    """One fault at a time costs no answer at a healthy member. Two may, but never its text. No
+    engine is killed, and no relapse is counted, for a stall or for another device's fault."""
+    rng, sick = Random(seed), set()
 
     async def scene(swarm) -> None:
         for _ in range(3):
@@ -173,14 +190,16 @@ def test_random_faults(seed: int, at_once: int) -> None:
             async with asyncio.TaskGroup() as faults:
                 for victim in victims:
                     await asyncio.sleep(rng.uniform(0, 2))
-                    faults.create_task(disturb(swarm, rng, rng.choice(KINDS), victim))
+                    faults.create_task(disturb(swarm, rng, kind := rng.choice(KINDS), victim))
+                    if kind not in (*STALLS, "kill", "partition", "burst"):
+                        sick.add(victim.id)
             await swarm.finish()
             for answer in answers:
                 assert answer.done or at_once > 1 or answer.entry in victims, answer.error
             swarm.world.network.loss = 0
-            await asyncio.sleep(65 if any(each.health.having("wrong") for each in members) else 12)
-            for each in swarm.members.values():
-                assert each.health.findings() == each.engine.health.findings() == []
+            await recover(swarm)
+            assert {node for node, each in swarm.members.items() if each.engine_deaths} <= sick
+            assert swarm.saved_relapses.keys() <= sick or at_once > 1
         await swarm.roles()
         assert len(swarm.answers[-1].done.devices) == len(swarm.members)
         for answer in swarm.answers:

@@ -23,7 +23,9 @@ from coeld.agent.http_client import HttpPeer
 from coeld.agent.model_client import ModelClient
 from coeld.errors import (
     EngineGone,
+    EngineHung,
     ModelError,
+    NanOnOneDevice,
     NotCovered,
     PeerError,
     Unavailable,
@@ -37,7 +39,7 @@ from coeld.sizing.kv_bits import chosen_kv_bits
 from coeld.swarm.events import Used
 from coeld.swarm.node import Node
 from coeld.swarm.summary import Prediction
-from coeld.wire.health import HealthTable
+from coeld.wire.health import Condition, HealthTable
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.stats import RequestCounts
 from coeld.wire.records import DeviceRecord
@@ -168,8 +170,9 @@ class Forwarder:
         choice = PendingChoice(job.model.model, job.outline, find, awaited)
         while True:
             chosen, tokens = await self.chooser.choose(choice)
-            if (coordinator := chosen or self.me) in job.failures:
-                raise job.failures[coordinator]
+            failure = job.failures.get(coordinator := chosen or self.me)
+            if failure and not isinstance(failure, EngineHung):  # else it waits for its disk
+                raise failure
             ask = continuation.request(is_remote=coordinator != self.me)
             events = self._attempt(job, coordinator, ask, tokens)
             try:
@@ -177,6 +180,7 @@ class Forwarder:
                     async for event in events:
                         if isinstance(event, TokensSent):
                             self.counts.tokens += len(event.tokens)
+                            self._blame(job)
                             job.failures.clear()
                         if shown := continuation.take(event, self._health.clock()):
                             self._count(job, shown, continuation)
@@ -191,6 +195,12 @@ class Forwarder:
                 continuation.interrupted(coordinator)
             if continuation.was_waiting:
                 await asyncio.sleep(REQUEUE_S)
+
+    def _blame(self, job: _Job) -> None:
+        """Blame the devices that have computed NaN alone, now that another has got further."""
+        for node, error in job.failures.items():
+            if isinstance(error, NanOnOneDevice):
+                self._health.note(node, Condition.WRONG, "it has computed NaN, and another has not")
 
     def _count(self, job: _Job, event: AnswerEvent, continuation: Continuation) -> None:
         if isinstance(event, Admitted):

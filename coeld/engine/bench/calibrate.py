@@ -19,7 +19,8 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from functools import cache
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache, partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
@@ -28,6 +29,7 @@ import onnxruntime as ort
 from msgspec.structs import replace
 
 from coeld.engine.bench.timing import measure
+from coeld.engine.bench.work_speed import WorkSpeed
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.verification import ROUNDING, KernelCheck
 from coeld.engine.native import check_preference, library, use
@@ -67,7 +69,7 @@ class KernelCalibration:
     ) -> None:
         """This takes two seconds if nothing is remembered. `notify` gets later measurements."""
         self._file, self._threads, self._notify = file, threads, notify
-        self._backend = backend
+        self._backend, self.work_speed = backend, WorkSpeed()
         self._proof = file.with_stem(f"{file.stem}-kernels")
         """This file holds the warning, if any, and then the formats that were computed right."""
         known = read_cached(self._proof, _checked_under())
@@ -89,15 +91,18 @@ class KernelCalibration:
         found = _known(self._file, self._conditions)
         self.kernels = replace(found, name=self._name, warning=self._warning)
 
-    def verify(self, experts: ExpertSet) -> None:
-        """Check each format, once per processor. The loaders' threads call this. Raises ModelError
-        if no kernels are right, and what a probe raises."""
+    def verify(
+        self, experts: ExpertSet, pausing: Callable[[], AbstractContextManager[None]] = nullcontext
+    ) -> None:
+        """Check each format, once per processor, and each within `pausing`. The loaders' threads
+        call this. Raises ModelError if no kernels are right, and what a probe raises."""
         probes = experts.probes()
         with self._checking:
             while fmt := min(probes.keys() - self._checked, default=""):
-                check = probes[fmt]()
-                if not (error := _error(fmt, check)) <= ROUNDING:  # nor if it is no number
-                    self._fall_back(fmt, check, error)
+                with pausing():
+                    check = probes[fmt]()
+                    if not (error := _error(fmt, check)) <= ROUNDING:  # nor if it is no number
+                        self._fall_back(fmt, check, error)
                 self._checked.add(fmt)
                 write_cached(self._proof, _checked_under(), [self._warning, *sorted(self._checked)])
                 give_memory_back()
@@ -127,25 +132,30 @@ class KernelCalibration:
         used_s = self._used_s
         self._used_s = time.process_time()
         changed = any(self._conditions[name] != value for name, value in _limits().items())
-        if not changed and time.monotonic() < self._due_s:
+        if not (changed or self.work_speed.is_stale) and time.monotonic() < self._due_s:
             return
         if self._used_s - used_s > IDLE_S or busy() or read_memory().available_bytes < SPARE_BYTES:
             return
+        self.work_speed.remeasure(partial(self._remeasure, busy, changed))
+
+    def _remeasure(self, busy: Callable[[], bool], changed: bool) -> float | None:
+        """Return the present decode speed over the published one, or None if work has come."""
         here = conditions(self._threads, self._name, self._backend)
         found = measure(here["clock_mhz"], stop=busy, backend=self._backend)
         give_memory_back()
         self._used_s = time.process_time()
         if found is None:
-            return
+            return None
         self._pause_s = AGAIN_S[0] if changed else min(2 * self._pause_s, AGAIN_S[1])
         self._due_s = time.monotonic() + self._pause_s
         before = self.kernels
         self._conditions = here
-        found = found if changed else found.or_better(before)
-        self.kernels = replace(found, name=self._name, warning=self._warning)
+        best = found if changed else found.or_better(before)
+        self.kernels = replace(best, name=self._name, warning=self._warning)
         if self.kernels.moved(before, MOVED):
             _remember(self._file, here, self.kernels)
             self._publish()
+        return found.speeds(routed=False)[0] / max(1, best.speeds(routed=False)[0])
 
     def _publish(self) -> None:
         self._notify(self.kernels)

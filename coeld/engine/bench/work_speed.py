@@ -24,8 +24,8 @@ UNCONTENDED_SHARE: Final = 0.8
 SLOW_BELOW: Final = 0.5
 RECOVERED_FROM: Final = 0.7
 """Turbo clocks and hyperthreads change the speed of a healthy processor by up to 40 %."""
-VALID_S: Final = 60.0
-"""A slow device that gets no work is tried again after this time."""
+STALE_S: Final = 120.0
+"""A slow device that gets no work for this long is measured against its calibration."""
 KINDS_MAX: Final = 32
 
 
@@ -50,12 +50,21 @@ class WorkSpeed:
     ) -> None:
         self._clock, self._runnable = clock, runnable
         self._history = lru_cache(KINDS_MAX)(lambda _kind: WorkHistory())
-        self._factor, self._valid_until_s = 1.0, -math.inf
+        self.factor = 1.0
+        """This is the present speed over the best, or 1 unless it is clearly lower."""
+        self._sampled_s = -math.inf
 
     @property
-    def factor(self) -> float:
-        """Return the present speed over the best, or 1 unless it is clearly lower."""
-        return self._factor if self._clock() < self._valid_until_s else 1.0
+    def is_stale(self) -> bool:
+        return self.factor < 1 and self._clock() >= self._sampled_s + STALE_S
+
+    def remeasure(self, measure: Callable[[], float | None]) -> None:
+        """Let an idle device correct a slowdown. `measure` returns its speed over the calibrated
+        one, or None if it was interrupted."""
+        began = self._runnable()
+        factor, self._sampled_s = measure(), self._clock()
+        if factor and self.factor < 1 and self._runnable().since(began).share >= UNCONTENDED_SHARE:
+            self._adopt(factor)
 
     def add(self, kind: Hashable, neurons: int, took_ns: int) -> None:
         """Add a pass. Only passes of the same `kind` are compared."""
@@ -76,6 +85,8 @@ class WorkSpeed:
             return
         speed = median(history.recent)
         history.best = max(speed, history.best or speed / self.factor)
-        factor = max(speed, history.recent[-1]) / history.best
+        self._adopt(max(speed, history.recent[-1]) / history.best)
+
+    def _adopt(self, factor: float) -> None:
         is_slow = factor < (RECOVERED_FROM if self.factor < 1 else SLOW_BELOW)
-        self._factor, self._valid_until_s = factor if is_slow else 1.0, self._clock() + VALID_S
+        self.factor, self._sampled_s = factor if is_slow else 1.0, self._clock()

@@ -27,7 +27,7 @@ from coeld.engine.distributed.sockets import ALL_REDUCE_TIMERS
 from coeld.engine.memory.page import sparse_array
 from coeld.engine.native import function, structs
 from coeld.engine.native.structs import Fault
-from coeld.errors import FrameError, Interrupted, PeerGone, PeerRefused, PeerSlow
+from coeld.errors import FrameError, Interrupted, Overflowed, PeerGone, PeerRefused, PeerSlow
 from coeld.host.retransmission import tune
 from coeld.ids import NodeId
 from coeld.sizing.facts import BATCH_TOKENS_MAX
@@ -46,7 +46,8 @@ MESSAGE_SPARE_BYTES: Final = 64
 FAULTS: Final = {
     Fault.GONE: (Interrupted, "has left the group"),
     Fault.LATE: (PeerSlow, "is silent"),
-    Fault.WRONG: (FrameError, "has sent data of another exchange or shape, altered data, or NaN"),
+    Fault.WRONG: (FrameError, "has sent data of another exchange or shape, or altered data"),
+    Fault.OVERFLOWED: (Overflowed, "has sent NaN or infinity"),
 }
 
 

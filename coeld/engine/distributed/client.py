@@ -26,7 +26,7 @@ from coeld.engine.distributed.connection import Introduction
 from coeld.engine.distributed.frames import PeerReply
 from coeld.engine.distributed.paths import Paths
 from coeld.engine.distributed.peer import POLL_S, Hops, Peer, poll
-from coeld.engine.watchdog import PROGRESS
+from coeld.engine.progress import PROGRESS
 from coeld.errors import Interrupted, PeerError, PeerGone, PeerRefused, PeerSlow
 from coeld.host.tcp import Address
 from coeld.ids import NodeId
@@ -201,7 +201,7 @@ class Peers:
         another error. A peer that sends nothing for `within_s` fails even if it answers pings."""
         self._wait(peers, lambda peer: not peer.replies, within_s)
         found = [(peer.node, peer.replies.popleft()) for peer in peers]
-        for node, reply in sorted(found, key=lambda each: isinstance(each[1], Interrupted)):
+        for node, reply in sorted(found, key=lambda each: type(each[1]) is Interrupted):
             if isinstance(reply, PeerRefused):
                 raise type(reply)(
                     str(reply), reply.node if isinstance(reply, Interrupted) else node
@@ -366,7 +366,7 @@ class Silence:
         """Judge the peers after this many polls in a row without data. Raises PeerSlow,
         Interrupted."""
         peers, health, waited_s = self._peers, self._peers.health, polls * POLL_S
-        PROGRESS.has_waited = True
+        PROGRESS.advance()
         if waited_s < health.ping_s:
             return
         for hops in self._watched:

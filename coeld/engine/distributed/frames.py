@@ -36,6 +36,7 @@ from coeld.errors import (
     Diverged,
     FrameError,
     Interrupted,
+    Overflowed,
     PeerBusy,
     PeerError,
     PeerRefused,
@@ -63,7 +64,9 @@ CONTROL_BYTES_MAX: Final = 16 << 20
 context."""
 SECRET_BYTES: Final = 32
 """This equals SEAL_KEY_BYTES of seal.h."""
-REFUSALS: Final = {kind.__name__: kind for kind in (CacheFull, Diverged, Interrupted, PeerBusy)}
+REFUSALS: Final = {
+    kind.__name__: kind for kind in (CacheFull, Diverged, Interrupted, Overflowed, PeerBusy)
+}
 Layers = Annotated[tuple[Layer, ...], Meta(max_length=LAYERS_MAX)]
 Secret = Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]

@@ -5,7 +5,7 @@ each returns its part of the logits with a checksum of its hidden states. When a
 leader raises Interrupted with its name, and the coordinator replaces it by its standby.
 
 A rank returns only its top-k logits, unless the sampler needs all. If the checksums differ, all
-ranks drop their prefix caches, and one that the majority contradicts is replaced for a minute.
+ranks drop their prefix caches, and one that the majority contradicts is replaced.
 """
 
 import contextlib
@@ -18,7 +18,7 @@ from secrets import token_bytes
 import numpy as np
 
 from coeld.compression.rows import TIGHT_BYTES_PER_S_MAX, Rows, kl_of_all_reduces
-from coeld.engine.batch import Batch, FetchOrder, Opening, Usage, agreed
+from coeld.engine.batch import PRIVATE, Batch, FetchOrder, Opening, Usage, agreed
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.channel import Meetings
 from coeld.engine.distributed.frames import SECRET_BYTES, GroupKey, GroupPlan, PeerReply, RankInfo
@@ -31,6 +31,7 @@ from coeld.errors import (
     Diverged,
     FrameError,
     Interrupted,
+    Overflowed,
     PeerBusy,
     PeerError,
     PeerRefused,
@@ -38,6 +39,7 @@ from coeld.errors import (
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import to_bytes
 from coeld.trust.ciphers import has_aes
+from coeld.wire.health import Condition
 from coeld.wire.layout import StageBlocks, ranks, shares
 
 
@@ -118,11 +120,15 @@ class GroupStage:
             self._local.peers.broadcast(self._others, request)
             try:
                 hidden, logits = self._rank.forward_in_group(batch, hidden, split)
+            except Overflowed:
+                raise
             except Interrupted:  # a rank has left: its refusal, or its silence, says why
                 self._mesh.abort()
                 self._ping()
                 raise
-            self._compare_checksums()
+            if error := self._disagreement() or self._wrong_logits(batch, hidden, logits):
+                self._discard(batch)
+                raise error
         self._rank.seal()
         self._account(batch, usage, time.monotonic() - started_s)
         if logits is None:
@@ -172,19 +178,37 @@ class GroupStage:
             known = {each.device: each.work for each in table.layout.participants} | {**table.works}
         return tuple(known.get(node) or min(known.values(), default=1) for node in self._nodes)
 
-    def _compare_checksums(self) -> None:
-        """Raises Diverged, after all ranks have dropped the keys and values that may be wrong."""
+    def _disagreement(self) -> Diverged | None:
         checksums = [report.checksum for report in self._mesh.reports]
         if len({*checksums}) == 1:
-            return
-        self._local.kv.flush()
-        self._post(frames.Flush(self._local.kv.epoch))
-        self._ping()
+            return None
         usual, votes = Counter(checksums).most_common(1)[0]
         if 2 * votes <= len(checksums):
-            raise Diverged(f"devices {', '.join(self._nodes)} have diverged, with no majority")
+            return Diverged(f"devices {', '.join(self._nodes)} have diverged, with no majority")
         odd = next(node for node, each in zip(self._nodes, checksums, strict=True) if each != usual)
-        raise Diverged(f"device {odd} has diverged from the majority of its group", odd)
+        return Diverged(f"device {odd} has diverged from the majority of its group", odd)
+
+    def _wrong_logits(self, batch: Batch, hidden: Rows, logits: Rows | None) -> Diverged | None:
+        """Blame a rank for NaN in its logits only if this device gets none for the same part."""
+        if logits is None or not len(logits) or logits.max() < np.inf:
+            return None
+        scored = hidden[batch.unscored : batch.unscored + len(logits)]
+        for node, part in zip(self._nodes[1:], self._mesh.vocabulary[1:], strict=True):
+            theirs = logits[:, part.start : part.stop]
+            has_nan = not theirs.max(initial=0) < np.inf
+            if has_nan and np.isfinite(self._local.runner.logits(scored, part)).all():
+                return Diverged(f"device {node} has computed NaN or infinity", node)
+        return None
+
+    def _discard(self, batch: Batch) -> None:
+        """Have all ranks drop the keys and values that may be wrong. The test of an excluded
+        device has written none that another request could find."""
+        local = self._local
+        is_excluded = local.me in local.peers.health.having(Condition.WRONG, Condition.CRASHED)
+        if not (is_excluded and all(each.keys[0] & PRIVATE for each in batch.segments)):
+            local.kv.flush()
+            self._post(frames.Flush(local.kv.epoch))
+            self._ping()
 
     def _account(self, batch: Batch, usage: Usage, took_s: float) -> None:
         """Add the last pass to `usage`."""
@@ -234,7 +258,7 @@ class GroupStage:
         """Only a rank that has failed is named in the error."""
         try:
             yield
-        except (CacheFull, Diverged, PeerBusy):
+        except (CacheFull, Diverged, Overflowed, PeerBusy):
             raise
         except Interrupted as exc:  # a rank that left may only have noticed another's failure
             raise Interrupted(str(exc)) from exc

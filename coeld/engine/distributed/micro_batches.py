@@ -14,6 +14,7 @@ from coeld.compression.rows import Rows
 from coeld.engine.batch import FUSION_TOKENS, Batch, Segment
 from coeld.engine.distributed.channel import GroupChannel
 from coeld.engine.native import function
+from coeld.engine.progress import PROGRESS
 
 MICRO_BATCH_TOKENS_MIN: Final = 128
 """Each micro-batch reads the weights anew. With fewer tokens, that costs more than it gains."""
@@ -61,7 +62,7 @@ def interleaved(channels: list[GroupChannel], run: Callable[[int], Rows], lag: b
 
     function("coeld_begin_turns", "", "pp")(*(channel.address for channel in channels))
     try:
-        with ThreadPoolExecutor(1, "micro-batch") as thread:
+        with ThreadPoolExecutor(1, "micro-batch", PROGRESS.helper()) as thread:
             second = thread.submit(run_or_stop, 1)
             return [run_or_stop(0), second.result()]
     finally:

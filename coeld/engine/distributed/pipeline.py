@@ -22,6 +22,7 @@ from coeld.engine.distributed.group import GroupStage
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.distributed.remote import RemoteStage
 from coeld.engine.distributed.router import Route
+from coeld.engine.progress import PROGRESS
 from coeld.errors import Interrupted, PeerError, PeerRefused
 from coeld.ids import NodeId
 from coeld.wire.layout import StageBlocks, leader, ranks
@@ -63,7 +64,7 @@ class Pipeline:
         """Each device is counted once, although all batches in flight fail with it."""
         self._freeing: list[Future[None]] = []
         """Holds the last `free` of each stage."""
-        threads = (ThreadPoolExecutor(1, "stage") for _blocks in route.stages)
+        threads = (ThreadPoolExecutor(1, "stage", PROGRESS.helper()) for _blocks in route.stages)
         self._threads: list[Executor] = [*threads] if len(route.stages) > 1 else [_Inline()]
         made = self._on_all(lambda at: self._stage(route.stages[at]))
         self.stages = [each.result() for each in made if each.exception() is None]

@@ -45,7 +45,7 @@ from coeld.engine.model.runner import Runner
 from coeld.engine.native import structs
 from coeld.engine.native.structs import KernelSegment
 from coeld.engine.offload.offloader import Offloader
-from coeld.engine.watchdog import PROGRESS
+from coeld.engine.progress import PROGRESS
 from coeld.errors import Interrupted, PeerError, PeerRefused
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import LotSet, layer_set
@@ -265,7 +265,7 @@ class Rank:
                 waits.record(rows, batch.trial, took)
         if is_decode and args.timed_neurons and not pager and len(PROGRESS.steps) <= 1:
             kind = self._lots, held.requantized, rows, self._mesh is None, self.used_gpu
-            runner.speed.add(kind, args.timed_neurons, args.timed_ns)
+            runner.speed.add((runner.manifest.hash, *kind), args.timed_neurons, args.timed_ns)
         self._unsealed = segments
         return out
 

@@ -7,11 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
+import numpy as np
+
 from coeld.compression.rows import Rows, encode_for, kl_of_hop
 from coeld.engine.batch import TOKEN_MASK, Batch, FetchOrder, Opening, Usage
 from coeld.engine.distributed import frames
 from coeld.engine.distributed.rank import Local
-from coeld.errors import FrameError, PeerError
+from coeld.engine.progress import PROGRESS
+from coeld.errors import FrameError, NotFinite, Overflowed, PeerError
 from coeld.wire.layout import StageBlocks, leader
 
 LARGE_BYTES: Final = 1 << 14
@@ -27,7 +30,7 @@ class RemoteStage:
         self._replied_s = 0.0
         with contextlib.ExitStack() as opened:
             self._peer = opened.enter_context(local.peers.connect([leader(stage, local.me)])[0])
-            self._receiver = opened.enter_context(ThreadPoolExecutor(1, "stage"))
+            self._receiver = opened.enter_context(ThreadPoolExecutor(1, "stage", PROGRESS.helper()))
             self.native = self._call(frames.Lead(stage, requantized)).native
             self._opened = opened.pop_all()
 
@@ -48,6 +51,8 @@ class RemoteStage:
         started_s, segments = time.monotonic(), batch.segments
         if hidden is None:
             hidden = self._runner.embed([k & TOKEN_MASK for each in segments for k in each.keys])
+        if not np.isfinite(hidden).all():
+            raise Overflowed("this device has computed NaN or infinity")
         errors = batch.hop_errors(self._layers, self._layers.start)
         coded = encode_for(self._peers.links.get(self._peer.node), hidden, errors)
         sent = frames.pack_rows(hidden, coded)
@@ -76,7 +81,10 @@ class RemoteStage:
         shape, reply = self._runner.shape, self._reply()
         last = self._layers.stop == shape.layers
         rows = sum(segment.outputs for segment in batch.segments) if last else sent.rows
-        out = frames.unpack_rows(reply.output, rows, shape.residual_width)
+        try:
+            out = frames.unpack_rows(reply.output, rows, shape.residual_width)
+        except NotFinite as exc:
+            raise Overflowed(str(exc), self._peer.node) from exc
         started_s = max(started_s, self._replied_s)
         self._replied_s = time.monotonic()
         self._account(sent, reply, usage, self._replied_s - started_s, batch.error)

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from coeld.engine.batch import SOURCES_MAX
 from coeld.engine.distributed.board import RouteBoard
 from coeld.engine.model.experts import ExpertSet
-from coeld.errors import CacheFull, Diverged, PeerError
+from coeld.errors import CacheFull, Diverged, Excluded, PeerError
 from coeld.ids import NodeId
 from coeld.wire.health import Condition, HealthTable
 from coeld.wire.layout import Layout, StageBlocks, alone, ranks, stages
@@ -39,11 +39,21 @@ class Router:
         self._handover_until_s = 0.0
         self.needed: frozenset[NodeId] = frozenset()
         """These slow holders are used all the same, because the KV cache was full without them."""
+        self.is_testing = False
+        """A request tests this device, so the route includes it."""
+        self.suspect: NodeId | None = None
+        """This device has returned NaN, and is left out to see whether its standby does too."""
 
     @property
     def avoided(self) -> dict[NodeId, str]:
         """Return the devices that this one leaves out for now, and why."""
-        return self._health.excluded_ranks()
+        suspected = {self.suspect: "it has returned NaN"} if self.suspect else {}
+        return suspected | self._health.excluded_ranks()
+
+    def own_wrong_result(self) -> str:
+        """Return why this device may coordinate nothing but its test, or "". Even without a share
+        it would compute the embeddings and the LM head."""
+        return self._health.having(Condition.WRONG).get(self._me, "")
 
     def route(self) -> Route:
         """Where a standby cannot replace a device, this device answers alone if it holds the whole
@@ -55,8 +65,9 @@ class Router:
             requantized = (n for n in range(layers) if held.requantized >> n * experts & 1)
             return Route(own, tuple(requantized))
         gone, avoided = layout.devices - {self._me, *table.addresses}, {*self.avoided}
-        avoided -= {self._me} & self._health.having(Condition.WRONG).keys()  # the others check it
         absent = table.absent - (table.slow & self.needed)
+        if self.is_testing:
+            avoided, absent = avoided - {self._me}, absent - {self._me}
         choices = gone | absent | avoided, gone | avoided, gone | absent, gone
         known = layout.requantized, layout.generation, layout.offloading
         stranded = layout.blocks(choices[0]) is None
@@ -103,18 +114,23 @@ class Router:
 
     def exclude(self, error: Diverged) -> bool:
         """Exclude the rank that computed a wrong result. Return False if the error names none, or
-        this device, which would still compute the embeddings and the LM head."""
+        this device."""
         if error.node is not None:
             self._health.note(error.node, Condition.WRONG, str(error))
         return error.node not in (None, self._me)
 
     def check(self, route: Route) -> None:
-        """Raises Diverged if the route needs another device that computes wrong results."""
+        """Raises Excluded if the route needs another device that computes wrong results."""
         for node, why in self._health.having(Condition.WRONG).items():
             if node != self._me and any(node in ranks(stage) for stage in route.stages):
-                raise Diverged(
+                raise Excluded(
                     f"device {node} is excluded ({why}), and no other device can replace it"
                 )
+
+    def waits_for_hung(self, route: Route) -> bool:
+        """Return whether the route needs a device whose engine will soon go on, or be killed."""
+        hung = self._health.having(Condition.HUNG).keys() - {self._me}
+        return any(hung.intersection(ranks(stage)) for stage in route.stages)
 
     def failed(self, error: PeerError) -> None:
         """Avoid the device that failed. An error without a device is usually a refusal: some

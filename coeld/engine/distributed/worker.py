@@ -20,8 +20,16 @@ from coeld.engine.distributed.pipeline import local_stage
 from coeld.engine.distributed.rank import Local, Rank
 from coeld.engine.distributed.sockets import dial, peer_error
 from coeld.engine.distributed.waits import WAITS
-from coeld.engine.watchdog import PROGRESS
-from coeld.errors import CacheFull, FrameError, Interrupted, PeerBusy, PeerError, PeerRefused
+from coeld.engine.progress import PROGRESS
+from coeld.errors import (
+    CacheFull,
+    FrameError,
+    Interrupted,
+    Overflowed,
+    PeerBusy,
+    PeerError,
+    PeerRefused,
+)
 from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.wire.layout import StageBlocks, covers, ranks
 
@@ -135,7 +143,7 @@ class Worker:
         except PeerError as exc:
             is_rank = self._rank is not None
             self.close()
-            if is_rank and exc.node is not None and not isinstance(exc, CacheFull):
+            if is_rank and exc.node is not None and not isinstance(exc, CacheFull | Overflowed):
                 raise Interrupted(str(exc)) from exc  # the leader finds out whose fault it is
             raise
 

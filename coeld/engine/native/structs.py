@@ -130,3 +130,4 @@ class Fault(IntEnum):
     WRONG = 3
     REJECTED = 4
     STOPPED = 5
+    OVERFLOWED = 6

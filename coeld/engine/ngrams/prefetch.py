@@ -14,6 +14,7 @@ from coeld.engine.batch import TOKEN_MASK, Segment
 from coeld.engine.distributed.client import Peers
 from coeld.engine.ngrams.hashing import RowIds, row_ids
 from coeld.engine.ngrams.lookup import RowLookup
+from coeld.engine.progress import PROGRESS
 from coeld.engine.request import Request
 from coeld.errors import RowsMissing
 from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
@@ -69,14 +70,15 @@ class RowPrefetcher:
         for request in list(self._blocks):
             self.forget(request)
         if self._thread is not None:
-            self._thread.shutdown()
+            with PROGRESS.waiting():
+                self._thread.shutdown()
             self._thread = None
 
     def _segment_rows(self, request: Request, segment: Segment) -> bytes:
         blocks, size = self._blocks.get(request, {}), self._table.token_bytes
         at, stop = segment.position, segment.position + len(segment.keys)
         pieces = []
-        with contextlib.suppress(RowsMissing):  # a holder may have come back since
+        with contextlib.suppress(RowsMissing), PROGRESS.waiting():  # a holder may be back since
             while at < stop and (first := at - at % BLOCK_TOKENS) in blocks:
                 piece = blocks[first].result()[(at - first) * size : (stop - first) * size]
                 if not piece:  # the prompt ended in this block

@@ -18,6 +18,7 @@ from coeld.host.disk import open_uncached
 from coeld.store.checksums import crc32
 from coeld.store.ngram_table import PAGE_BYTES, PAYLOAD_BYTES, NgramTable
 from coeld.store.store import Store
+from coeld.wire.health import DISK_STALL_S
 
 Encoded = NDArray[np.uint8]
 """Holds rows as they are stored: (rows, row_bytes)."""
@@ -26,8 +27,6 @@ Found = NDArray[np.bool_]
 DEPTH: Final = 64
 """This many pages are read at once. More would not make an SSD faster, and would keep the reads of
 a decoded token waiting behind those of a prompt."""
-READ_S_MAX: Final = 10.0
-"""A disk that completes no read for so long has failed."""
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +74,7 @@ class TableReader:
                     files[part] = opened.enter_context(open_uncached(self._paths[part]))
             here = [number for number in dict.fromkeys(numbers) if number // part_pages in files]
             blocks = [(files[n // part_pages], n % part_pages * PAGE_BYTES) for n in here]
-            sizes = self._queue.read_blocks(blocks, PAGE_BYTES, self._buffer, READ_S_MAX)
+            sizes = self._queue.read_blocks(blocks, PAGE_BYTES, self._buffer, DISK_STALL_S)
         slots, buffer = {}, memoryview(self._buffer)
         for slot, (number, size) in enumerate(zip(here, sizes, strict=True)):
             if size == PAGE_BYTES and _is_sound(buffer[slot * size : (slot + 1) * size], number):

@@ -16,8 +16,9 @@ from itertools import chain
 from typing import Any, Final
 
 from coeld.engine.native import library
-from coeld.engine.watchdog import PROGRESS
+from coeld.engine.progress import PROGRESS
 from coeld.host.heap import keep_out_of_swap
+from coeld.wire.health import DISK_STALL_S
 
 REQUESTS_MAX: Final = 512
 """One queue has at most this many requests in flight."""
@@ -55,7 +56,7 @@ class ReadQueue:
             raise os_error(taken if taken < 0 else -errno.EAGAIN)
         return count
 
-    @PROGRESS.waiting()
+    @PROGRESS.waiting(DISK_STALL_S)
     def wait(self, timeout_s: float) -> list[tuple[int, int]]:
         """Return the tag and the result, bytes or -errno, of at least one request. Raises
         OSError."""
@@ -71,7 +72,7 @@ class ReadQueue:
         self.in_flight -= len(found)
         return found
 
-    @PROGRESS.waiting()
+    @PROGRESS.waiting(DISK_STALL_S)
     def read_blocks(
         self, blocks: Sequence[tuple[int, int]], size: int, buffer: mmap.mmap, timeout_s: float
     ) -> list[int]:
@@ -85,6 +86,7 @@ class ReadQueue:
             raise os_error(error)
         return self._events[: len(blocks)]
 
+    @PROGRESS.waiting(DISK_STALL_S)
     def _read_now(self, tag: int, file: int, memory: memoryview, extents: Extents) -> int:
         for offset, size in extents.pairs:
             self._finished.append((tag, os.preadv(file, [memory[:size]], offset)))

@@ -23,9 +23,8 @@ from coeld.store.checksums import crc32, is_sound_copy
 from coeld.store.manifest import Manifest
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store
+from coeld.wire.health import DISK_STALL_S
 
-READ_S_MAX: Final = 60.0
-"""A disk that completes no read for so long has failed."""
 LOT_REQUESTS_MAX: Final = 64
 """One lot needs at most this many requests: six tensors in eight stripes, and a margin."""
 
@@ -115,7 +114,7 @@ class ExpertReader:
 
     def _arrivals(self) -> list[int]:
         started_s, tags = time.monotonic(), []
-        for tag, result in self._queue.wait(READ_S_MAX):
+        for tag, result in self._queue.wait(DISK_STALL_S):
             read = self.reads[tag]
             if result < 0:
                 self.failed_lot = read.lot

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from coeld.engine.ort.messages import MESSAGE_BYTES_MAX, SHARED_BYTES, Array, Drop, GpuReply, Run
 from coeld.engine.ort.providers import Provider
-from coeld.engine.watchdog import PROGRESS
+from coeld.engine.progress import PROGRESS
 from coeld.errors import GpuError
 from coeld.host.child import environment
 from coeld.store.shape import ALIGN

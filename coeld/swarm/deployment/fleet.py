@@ -177,7 +177,7 @@ def _device(demand: ModelDemand, record: Offer, crowd_percent: int) -> FleetDevi
 
 
 def standing_of(record: Offer) -> Standing:
-    if record.device.sparing or record.model.failing:
+    if record.device.sparing or record.model.failing or record.device.relapses.barred:
         return Standing.LAST_RESORT
     return Standing.READY if record.device.probed else Standing.UNMEASURED
 

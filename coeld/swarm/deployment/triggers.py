@@ -3,7 +3,7 @@
 | event | the round is due |
 |---|---|
 | there is no layout, a device joins or resumes, or its links are first measured | at once |
-| a device is gone, cannot load or has less memory, and the layout cannot run | at once |
+| a device is gone, keeps failing or has less memory, and the layout cannot run | at once |
 | that happens while standby blocks or offloading cover it, or a device is paused | after GRACE_S |
 | an idle device has lost several others, and the layout cannot run | after DEBOUNCE_S |
 | an idle device has lost most others, and is probably cut off itself | after GRACE_S |
@@ -97,6 +97,8 @@ def _losses(
             yield Trigger("{} is gone", node), delay_s()
         elif before[node] is not Standing.LAST_RESORT and record.model.failing:
             yield Trigger("{} cannot load its weights", node), delay_s(node)
+        elif before[node] is not Standing.LAST_RESORT and record.device.relapses.barred:
+            yield Trigger("{} keeps failing", node), delay_s(node)
         elif before[node] is not Standing.LAST_RESORT and record.device.sparing:
             yield Trigger("{} is paused", node), GRACE_S
     for node in swarm.overfull(layout, offloading=layout.offloading):

@@ -23,23 +23,31 @@ class PaceFilter:
     def __init__(self) -> None:
         self._recent = deque([FULL_PACE] * SAMPLES, maxlen=SAMPLES)
         self._pace = FULL_PACE
-        self._full_at = 0.0
+        self._full_at = self._slow_at = 0.0
+        self._is_lasting = False
 
-    def update(self, sample: Pace, now: float) -> Pace:
-        """Return what to advertise after this sample."""
+    def update(
+        self, sample: Pace, now: float, hold_s: float = 0.0, is_importing: bool = False
+    ) -> Pace:
+        """Return what to advertise after this sample. A lasting slowdown that no program causes
+        ends only after `hold_s` at full speed. None becomes lasting during an import."""
         self._recent.append(sample)
         lowest, highest = min(self._recent), max(self._recent)
         nearest = min(max(lowest, self._pace), highest)
-        if self._pace == FULL_PACE:
+        if self._pace == FULL_PACE or (is_importing and not self._is_lasting):
             self._full_at = now
+        if lowest.percent < RECOVERED_FROM_PERCENT:
+            self._slow_at = now
+        if self._pace == FULL_PACE:
             if highest.percent < SLOW_BELOW_PERCENT:
                 self._pace = highest
         elif lowest.percent >= RECOVERED_FROM_PERCENT:
-            self._pace = FULL_PACE
+            if self._pace.busy or not self._is_lasting or now - self._slow_at >= hold_s:
+                self._pace = FULL_PACE
         elif moved(self._pace.percent, nearest.percent, *SPEED_BAND):
             self._pace = nearest
-        is_lasting = self._pace != FULL_PACE and now - self._full_at >= LASTING_S
-        return self._pace._replace(lasting=is_lasting)
+        self._is_lasting = self._pace != FULL_PACE and now - self._full_at >= LASTING_S
+        return self._pace._replace(lasting=self._is_lasting)
 
 
 def shares_cpus(me: DeviceRecord, others: Iterable[DeviceRecord]) -> bool:

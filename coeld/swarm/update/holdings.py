@@ -28,9 +28,8 @@ LINGER_S: Final = 5.0
 RETRY_S: Final = 1.0
 RETRY_S_MAX: Final = 60.0
 """The pause before a failed load is retried doubles with each failure, between these bounds."""
-FAILING_S: Final = 60.0
-FAILING_S_MAX: Final = 3600.0
-"""A device that could not load its share is a last resort: so long per failure, and at most."""
+FAILING_S_MIN: Final = 60.0
+"""A device that could not load its share is a last resort for at least so long."""
 
 
 class Wish(NamedTuple):
@@ -65,8 +64,11 @@ class Goal(NamedTuple):
 
 
 class Holdings:
-    def __init__(self, demand: ModelDemand) -> None:
-        self._demand = demand
+    def __init__(
+        self, demand: ModelDemand, relapse: Callable[[float], float] = lambda _now: 0.0
+    ) -> None:
+        """`relapse` counts a share that could not be loaded, and returns the exclusion in s."""
+        self._demand, self._relapse = demand, relapse
         self._held = dict.fromkeys(LotForm, 0)
         """Each lot is in at most one form."""
         self._loading: list[tuple[LotSet, LotForm]] = []
@@ -166,7 +168,8 @@ class Holdings:
         self._why = why
         self._retry_at = now + min(RETRY_S_MAX, RETRY_S * 2 ** min(self._failures - 1, 16))
         if reported & (self._wish.needed | self._wish.upcoming):
-            self._failing_until = now + min(FAILING_S_MAX, FAILING_S * self._failures)
+            left_s = self._failing_until - now if self.is_failing(now) else self._relapse(now)
+            self._failing_until = now + max(FAILING_S_MIN, left_s)
         return self._retry_at - now
 
     def forget_failures(self) -> None:

@@ -31,8 +31,8 @@ class Failover(NamedTuple):
 
 
 def failover(swarm: Swarm, layout: Layout) -> Failover:
-    """A device that is gone or cannot load its share is replaced at once. One that is paused, or is
-    loading its share again, is replaced as long as the standby blocks are served anyway."""
+    """A device that is gone, cannot load its share or awaits a test is replaced at once. One that
+    is paused, or is loading its share again, is replaced while the standby blocks are served."""
     absent = set(swarm.gone(layout))
     leaving: set[NodeId] = set()
     lacking = swarm.lacking(layout)
@@ -42,7 +42,8 @@ def failover(swarm: Swarm, layout: Layout) -> Failover:
         paused = (
             offer.device.sparing and node not in needed and swarm.can_run(layout, without, False)
         )
-        failing = offer.model.failing and node in lacking and swarm.can_run(layout, without)
+        unfit = offer.device.relapses.untested or (offer.model.failing and node in lacking)
+        failing = unfit and swarm.can_run(layout, without)
         if failing or ((paused or node in lacking) and swarm.is_replaced(layout, node, absent)):
             absent.add(node)
         elif paused:

@@ -168,6 +168,8 @@ def _device(member: MemberStatus, status: DaemonStatus) -> tuple[str, str, str, 
     lots = _primary_lots(member, status)
     if member.status == "suspect":
         state = "silent"
+    elif member.untested and member.relapses > 1:
+        state = "failing"
     elif not member.engine or member.opening:
         state = "starting"
     elif member.sparing:

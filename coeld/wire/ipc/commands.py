@@ -91,6 +91,12 @@ class Prepare(_Command, frozen=True, tag="prepare"):
     slot: int
 
 
+class RunSelfTest(_Command, frozen=True, tag="self_test"):
+    """The engine answers with SelfTestEnded."""
+
+    slot: int
+
+
 class HandOver(_Command, frozen=True, tag="hand_over"):
     """This device stops, so the answers for other members are to continue elsewhere."""
 
@@ -199,6 +205,7 @@ SlotCommand = (
     | KeepWaiting
     | WatchPeer
     | Prepare
+    | RunSelfTest
     | HandOver
     | LoadExperts
     | DropExperts

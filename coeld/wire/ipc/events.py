@@ -7,7 +7,7 @@ from msgspec import Struct
 from coeld.ids import Lot, ModelHash, NodeId
 from coeld.sizing.context import SpillFault
 from coeld.wire.conversations import RecallEntries
-from coeld.wire.health import Finding
+from coeld.wire.health import Finding, StepProgress
 from coeld.wire.ipc.backend import BackendStatus
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.gpu import GpuStatus
@@ -37,16 +37,24 @@ class StartFailed(_Event, frozen=True, tag="start_failed"):
 
 
 class Pong(_Event, frozen=True, tag="pong"):
-    """Answers a ping, with two fields of coeld.host.sensors.Speeds."""
+    """Answers a ping, with two fields of coeld.host.sensors.Speeds, and two of
+    coeld.engine.progress."""
 
     threads: int = 0
     work_factor: float = 1.0
+    steps: tuple[StepProgress, ...] = ()
+    read_bytes: int = 0
 
 
 class Pausing(_Event, frozen=True, tag="pausing"):
-    """The engine may answer no pings for this long; 0 ends the pause."""
+    """A call begins or ends during which the engine may answer no pings."""
 
-    longest_s: float
+    begins: bool
+
+
+class SelfTestEnded(_Event, frozen=True, tag="self_test"):
+    passed: bool | None
+    """This is None if the test could not be run."""
 
 
 class KernelsMeasured(_Event, frozen=True, tag="kernels"):
@@ -205,6 +213,7 @@ EngineEvent = (
     | StartFailed
     | Pong
     | Pausing
+    | SelfTestEnded
     | EngineStats
     | KernelsMeasured
     | PeerCallFailed

@@ -18,6 +18,7 @@ from coeld.errors import EngineGone, NoModel
 from coeld.sizing.lot_sets import LotForm
 from coeld.store.store import Store
 from coeld.swarm.events import EngineStarted, EngineStopped, Event, LotsLoaded
+from coeld.wire.health import DISK_STALL_S, RelapseCause
 from coeld.wire.ipc.events import OpenFailed, Pausing, Pong
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.options import ENGINE_COMMAND
@@ -95,8 +96,6 @@ def test_a_request_for_a_version_that_cannot_be_opened_learns_why(
 
 
 def test_a_real_engine_that_hangs_in_an_answer_is_replaced(tiny_store, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(engine_client, "PING_S", 0.5)
-
     async def main() -> None:
         options = {"context_tokens": 256, "calibration": str(calibration())}
         async with started(tiny_store, ENGINE_COMMAND, **options) as swarm:
@@ -108,29 +107,33 @@ def test_a_real_engine_that_hangs_in_an_answer_is_replaced(tiny_store, monkeypat
             async def stop_it() -> None:
                 async for _event in link.generate(LONG):
                     os.kill(hung, signal.SIGSTOP)
+                    monkeypatch.setattr(engine_client, "PING_S", 0.02)
 
             with pytest.raises(EngineGone):
                 await stop_it()
+            monkeypatch.undo()
             await swarm.until(lambda: swarm.opened == [1, 1])
-            assert any(isinstance(event, EngineStopped) for event in swarm.events)
+            assert EngineStopped(RelapseCause.HUNG) in swarm.events
             assert swarm.engine.pid != hung
             assert swarm.engine.restarts == 1
 
     asyncio.run(main())
-    assert "5 pings" in caplog.text
+    assert "coeld kills its engine, because it has answered no ping" in caplog.text
+    assert "memory ran out" not in caplog.text
 
 
 def test_an_engine_that_has_said_that_it_pauses_is_not_taken_for_hung(
     tiny_store, monkeypatch
 ) -> None:
-    monkeypatch.setattr(engine_client, "PING_S", 0.05)
+    monkeypatch.setattr(engine_client, "PING_S", 0.01)
 
     async def main() -> None:
         async with started(tiny_store) as swarm:
-            swarm.engine._handle(Pausing(60))
+            swarm.engine._handle(Pausing(begins=True))
             swarm.engine._handle(Pong())  # to a ping of before
             os.kill(swarm.engine.pid, signal.SIGSTOP)
-            await asyncio.sleep(0.5)  # ten pings
+            while swarm.engine.load_progress[1] < 2 * DISK_STALL_S:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
             os.kill(swarm.engine.pid, signal.SIGCONT)
             assert (await swarm.ask())[0] == 1
             assert swarm.engine.restarts == 0
@@ -141,13 +144,13 @@ def test_an_engine_that_has_said_that_it_pauses_is_not_taken_for_hung(
 def test_while_the_agent_itself_is_late_no_engine_is_taken_for_hung(
     tiny_store, monkeypatch
 ) -> None:
-    monkeypatch.setattr(engine_client, "PING_S", 0.1)
+    monkeypatch.setattr(engine_client, "PING_S", 0.02)
 
     async def main() -> None:
         async with started(tiny_store) as swarm:
             os.kill(swarm.engine.pid, signal.SIGSTOP)
             await asyncio.sleep(0.25)
-            time.sleep(1.0)  # noqa: ASYNC251 - ten pings, had this process not stood still
+            time.sleep(2.0)  # noqa: ASYNC251 - 100 pings, had this process not stood still
             os.kill(swarm.engine.pid, signal.SIGCONT)
             assert (await swarm.ask())[0] == 1
             assert swarm.engine.restarts == 0

@@ -5,8 +5,10 @@ import itertools
 import numpy as np
 import pytest
 
+from coeld.engine.bench.self_test import self_test
 from coeld.engine.sampler import Sampler, Sampling
-from coeld.errors import WrongResult
+from coeld.errors import NanOnOneDevice, WrongResult
+from coeld.wire.health import Condition
 from lab.engines.layouts import Span
 from lab.engines.span_devices import LAYERS, LOTS, A, B, C, D, gathered, routed
 
@@ -75,11 +77,60 @@ def test_nan_fails_one_request_alone(device, expected, method, value, temperatur
     other = asked.until(asked.submit(), 1)
     corrupt(asked, method, with_value(value), times=1)
     asked.finish()
-    assert (errors, hit.generated, other.listener.tokens) == ([WrongResult], 1, expected)
+    assert (errors, hit.generated, other.listener.tokens) == ([NanOnOneDevice], 1, expected)
+    assert not asked.scheduler.router.avoided
     assert asked.ask(cache_prompt=True).listener.tokens == expected
 
 
-def test_a_rank_with_a_nan_logit_is_replaced(device, expected) -> None:
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+def test_a_rank_with_a_nan_logit_is_replaced(device, expected, value) -> None:
     asked, faulty = gathered([device(A), device(B)])
-    corrupt(faulty, "logits", with_value(np.nan))
+    corrupt(faulty, "logits", with_value(value))
     assert (asked.answer(), [*asked.scheduler.router.avoided]) == (expected, [B])
+
+
+@pytest.mark.parametrize("method", ["embed", "logits"])
+def test_a_nan_on_all_ranks_blames_nobody(device, method: str) -> None:
+    devices = gathered([device(node) for node in (A, B, C)])
+    for each in devices:
+        corrupt(each, method, lambda rows: rows * np.nan)
+    with pytest.raises(WrongResult, match="NaN"):
+        devices[0].answer()
+    assert not devices[0].scheduler.router.avoided
+
+
+@pytest.mark.parametrize("prompt_tokens", [4, 100], ids=["all-to-all", "reduce-scatter"])
+def test_a_rank_is_blamed_for_nan_sums_once_the_others_succeed(device, prompt_tokens) -> None:
+    devices, prompt = gathered([device(node) for node in (A, B, C)]), [5] * prompt_tokens
+    expected = devices[0].answer(prompt=prompt)
+    corrupt(devices[2], "embed", lambda rows: rows * np.nan)
+    assert devices[0].answer(prompt=prompt) == expected
+    findings = devices[0].model.peers.health.findings()
+    assert [(row.node, row.condition) for row in findings] == [(C, Condition.WRONG)]
+
+
+@pytest.mark.parametrize("faulty", [[1], [1, 2]], ids=["one stage", "also its standby"])
+def test_a_stage_is_blamed_for_a_nan_only_if_its_standby_succeeds(device, expected, faulty) -> None:
+    devices = [device(A, lots=[lot for lot in LOTS if lot.layer == 0]), device(B), device(C)]
+    routed(devices, [Span(A, 0, 1), Span(B, 1, LAYERS)])
+    for rank in faulty:
+        corrupt(devices[rank], "forward", with_value(np.nan))
+    if faulty == [1]:
+        assert devices[0].answer() == expected
+        assert [*devices[0].model.peers.health.having(Condition.WRONG)] == [B]
+    else:
+        with pytest.raises(WrongResult, match="NaN"):
+            devices[0].answer()
+        assert not devices[0].scheduler.router.avoided
+
+
+@pytest.mark.parametrize("miscomputes", [False, True])
+def test_a_self_test_uses_the_excluded_device_and_discards_nothing(device, miscomputes) -> None:
+    devices, outcomes = gathered([device(node) for node in (A, B, C)]), []
+    tested = devices[0]
+    tested.model.peers.health.note(A, Condition.WRONG, "it has diverged")
+    corrupt(tested, "forward", np.negative, times=miscomputes)
+    tested.scheduler.submit(self_test(tested.model.demand.vocab, 256, outcomes.append))
+    tested.finish()
+    assert outcomes == [not miscomputes]
+    assert [each.model.kv.epoch for each in devices] == [0, 0, 0]

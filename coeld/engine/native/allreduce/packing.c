@@ -208,7 +208,9 @@ int coeld_unpack(const char *from, int64_t bytes, double *sums, int64_t count)
             sums[i] += ((const Wide *)(from + 2))[i];
         for (int64_t i = 0; width == 64 && i < n; i++) {
             const double value = ((const Widest *)(from + 2))[i];
-            if (!(fabs(value) < 0x1p63) || value != (double)(int64_t)value)
+            if (!(fabs(value) < 0x1p63))
+                return -1;
+            if (value != (double)(int64_t)value)
                 return 0;
             sums[i] += value;
         }

@@ -77,20 +77,17 @@ static void send_chunk(Group *group, const Chunk *chunk)
     coeld_send_to_leader(group, to - message);
 }
 
-/* 0: a logit is not finite, or its token is not of this part. */
+/* 0: a token is not of this part. */
 static int read_row(const char *from, int64_t width, int64_t candidates, float *logits)
 {
-    int sound = 1;
     if (candidates == 0) {
         memcpy(logits, from, (size_t)width * sizeof *logits);
-        for (int64_t token = 0; token < width; token++)
-            sound &= fabsf(logits[token]) < INFINITY;
-        return sound;
+        return 1;
     }
     for (int64_t token = 0; token < width; token++)
         logits[token] = -INFINITY;
     for (const Candidate *one = (const Candidate *)from; candidates-- > 0; one++) {
-        if (one->token >= width || !isfinite(one->logit))
+        if (one->token >= width)
             return 0;
         logits[one->token] = one->logit;
     }

@@ -125,9 +125,10 @@ static int use_piece(Group *group, Member *other, Sink sink)
     if (group->fault || other->have < size)
         return 0;
     const int64_t rank = other - group->members, bytes = (int64_t)tag.bytes - (group->seal ? SEAL_BYTES : 0);
-    if ((group->seal != NULL && !seal_decrypt(group->seal, rank, other->buffer, sizeof tag, size)) ||
-        !sink.read(sink.data, rank, tag.first, tag.count, other->buffer + sizeof tag, bytes))
-        fail(group, other, WRONG);
+    const int is_intact = group->seal == NULL || seal_decrypt(group->seal, rank, other->buffer, sizeof tag, size);
+    const int read = is_intact ? sink.read(sink.data, rank, tag.first, tag.count, other->buffer + sizeof tag, bytes) : 0;
+    if (read <= 0)
+        fail(group, other, read < 0 ? OVERFLOWED : WRONG);
     other->taken += tag.count, other->busy_us = tag.busy_us, group->values += tag.count;
     memmove(other->buffer, other->buffer + size, (size_t)(other->have -= size));
     return 1;

@@ -13,8 +13,8 @@ enum { GROUP_MAX = SEAL_RANKS_MAX, POLL_MS = 20, EVERY_RANK = -1 };
 enum { MESSAGE_SPARE_BYTES = 64 }; /* of a buffer: for a tag, a seal and a RankReport */
 
 /* Why a group is over. A device that has sent something WRONG is notified, and has then been REJECTED. A
- * micro-batch is STOPPED when the other one has failed. */
-enum { SOUND, GONE, LATE, WRONG, REJECTED, STOPPED };
+ * micro-batch is STOPPED when the other one has failed. Sums that have OVERFLOWED may be the request's fault. */
+enum { SOUND, GONE, LATE, WRONG, REJECTED, STOPPED, OVERFLOWED };
 
 /* One device of a group, this one included. */
 typedef struct {
@@ -80,7 +80,8 @@ void coeld_yield_turn(Group *group);
 /* This micro-batch will run no more operators. The other one then ends without waiting or writing to the KV cache. */
 void coeld_stop_turns(Group *group);
 
-/* Takes a piece that `rank` has sent: its values from `first` on, in so many bytes. 0: they are not what is due. */
+/* Takes a piece that `rank` has sent: its values from `first` on, in so many bytes. 0: they are not what is due;
+ * -1: they have overflowed. */
 typedef int Reader(void *data, int64_t rank, int64_t first, int64_t count, const char *from, int64_t bytes);
 
 /* An exchange in which every other rank sends the leader one message, which it has written to `coeld_message`. */
@@ -111,7 +112,7 @@ void coeld_gather_results(Group *group, const PassResults *results);
  * for each 128 that are begun. `tightly`: a bit or two fewer for each, in more time. */
 int64_t coeld_pack(const double *sums, int64_t count, char *to, int tightly);
 
-/* Add what was packed. 0: these bytes are not `count` whole numbers. */
+/* Add what was packed. 0: these bytes are not `count` whole numbers; -1: one is NaN or too large. */
 int coeld_unpack(const char *from, int64_t bytes, double *sums, int64_t count);
 
 #endif

@@ -11,6 +11,9 @@ void coeld_set_threads(int count);
 /* A team of these kernels and the pool. Any number of threads may use teams at once. */
 Team coeld_team(const Processor *with);
 
+/* From now on, add 1 to `*counter` for each task that this thread finishes. Threads may share a counter. */
+void coeld_count_tasks_in(int64_t *counter);
+
 /* The monotonic clock. */
 int64_t coeld_now_ns(void);
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coeld.engine.bench.work_speed import SAMPLE_NS, SAMPLES, VALID_S, WorkSpeed
+from coeld.engine.bench.work_speed import SAMPLE_NS, SAMPLES, STALE_S, WorkSpeed
 from coeld.host.cpu.contention import RunnableTime
 from lab.engines.span_devices import A, B, gathered
 
@@ -34,11 +34,16 @@ def test_other_work_and_waiting_for_a_cpu_are_no_slowdown():
     assert Processor().work(10, kind="group") == Processor().work(10, waiting_ns=SAMPLE_NS) == 1
 
 
-def test_a_slowdown_outlasts_a_change_of_layout_but_not_a_minute_without_work():
+def test_a_slowdown_outlasts_a_change_of_layout_and_ends_only_by_a_measurement():
     processor = Processor()
+    speed = processor.speed
     assert processor.work(30) == processor.work(5, kind="group") == 0.3
-    processor.now_s += VALID_S
-    assert processor.speed.factor == 1
+    for measured, factor in (None, 0.3), (0.4, 0.4), (0.9, 1):
+        assert not speed.is_stale
+        processor.now_s += STALE_S
+        assert speed.is_stale
+        speed.remeasure(lambda found=measured: found)
+        assert round(speed.factor, 2) == factor
 
 
 def test_every_rank_times_its_decode(device, monkeypatch):

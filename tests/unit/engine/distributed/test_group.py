@@ -19,7 +19,7 @@ from coeld.engine.distributed.mesh import Mesh
 from coeld.engine.distributed.rank import Rank
 from coeld.engine.distributed.worker import Worker
 from coeld.engine.sampler import Sampler, Sampling
-from coeld.errors import FrameError, Interrupted, PeerRefused, PeerSlow
+from coeld.errors import FrameError, Interrupted, Overflowed, PeerRefused, PeerSlow
 from coeld.ids import NodeId
 from coeld.store.store import Store
 from coeld.wire.layout import Block
@@ -267,7 +267,7 @@ def share(exchange: int = GROUP, count: int = 64, value: float = 0.0) -> bytes:
         pytest.param(share() + share(), FrameError, id="twice"),
         pytest.param(share(GROUP - 1), FrameError, id="of an earlier exchange or another group"),
         pytest.param(share(count=65), FrameError, id="of another shape"),
-        pytest.param(share(value=float("nan")), FrameError, id="NaN"),
+        pytest.param(share(value=float("nan")), Overflowed, id="NaN"),
         pytest.param(share()[:40], PeerSlow, id="late"),
         pytest.param(REJECTION, PeerRefused, id="rejected"),
         pytest.param(b"", Interrupted, id="left"),

@@ -93,14 +93,10 @@ def test_the_leader_gets_the_logits_that_the_sampler_can_choose(mesh, key, rows,
     assert [(each.checksum, each.used_gpu) for each in leader.reports] == [(7, 0), (8, 1)]
 
 
-@pytest.mark.parametrize(
-    ("top", "last_bytes"),
-    [(0, struct.pack("<f", np.nan)), (1, struct.pack("<fI", np.inf, 0)), (1, b"\xff" * 4)],
-)
-def test_a_logit_that_is_not_finite_or_not_of_that_rank_is_refused(mesh, top, last_bytes) -> None:
-    (piece,) = sent_by_rank(mesh, None, top=top)
+def test_a_logit_that_is_not_of_that_rank_is_refused(mesh) -> None:
+    (piece,) = sent_by_rank(mesh, None, top=1)
     with pytest.raises(FrameError, match=B):
-        receive(mesh, None, piece[: -len(last_bytes)] + last_bytes, top=top)
+        receive(mesh, None, piece[:-4] + b"\xff" * 4, top=1)
 
 
 @pytest.mark.parametrize("key", KEYS)

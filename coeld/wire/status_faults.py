@@ -1,0 +1,65 @@
+"""Words what is wrong with a device that hangs or has relapsed, and what its owner can do."""
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from coeld.wire.health import Condition, RelapseCause
+from coeld.wire.status import DaemonStatus
+from coeld.wire.status_node import MemberStatus
+
+
+class DeviceFault(NamedTuple):
+    template: str
+    """This sentence has "{}" in place of the devices' names."""
+    advice: str
+
+
+RETEST: Final = "Then restart coeld there, so that it is tested at once."
+WRONG_ADVICE: Final = (
+    "Run `coeld doctor --fix` there, and check the power supply, cooling and overclocking."
+)
+ONCE: Final = {
+    Condition.WRONG: DeviceFault("Wrong results were computed on {}.", WRONG_ADVICE),
+    Condition.HUNG: DeviceFault(
+        "The engine of {} makes no progress.",
+        "It may be waiting for its card. If this lasts for a minute, coeld restarts it.",
+    ),
+    Condition.CRASHED: DeviceFault(
+        "The engine of {} has failed, and is being restarted and tested.",
+        "The log there says why it failed.",
+    ),
+}
+REPEATED: Final = {
+    RelapseCause.WRONG: DeviceFault(
+        "Wrong results keep being computed on {}.", f"{WRONG_ADVICE} {RETEST}"
+    ),
+    RelapseCause.DIED: DeviceFault(
+        "The engine of {} keeps dying.",
+        "If `dmesg` there shows that memory ran out, end other programs or lower memory.budget_mb. "
+        f"Otherwise check the power supply. {RETEST}",
+    ),
+    RelapseCause.HUNG: DeviceFault(
+        "The engine of {} keeps hanging.",
+        f"If `dmesg` there shows errors of the card or disk, replace it. {RETEST}",
+    ),
+    RelapseCause.SLOW: DeviceFault(
+        "The processor of {} keeps slowing down.", "Check the cooling and the power supply there."
+    ),
+}
+"""A load that keeps failing has its own verdict."""
+
+
+def device_faults(status: DaemonStatus) -> Iterator[tuple[DeviceFault, Sequence[MemberStatus]]]:
+    """Yield each kind of fault with the running devices that have it, the repeated ones first."""
+    faults = {one.node: _fault(one, status) for one in status.node.members if one.is_present}
+    for fault in *REPEATED.values(), *ONCE.values():
+        if devices := [one for one in status.node.members if faults.get(one.node) == fault]:
+            yield fault, devices
+
+
+def _fault(device: MemberStatus, status: DaemonStatus) -> DeviceFault | None:
+    is_slow = device.relapse_cause == RelapseCause.SLOW and device.speed_percent < 100
+    if device.relapses > 1 and (device.untested or (is_slow and not device.busy)):
+        return next((f for cause, f in REPEATED.items() if cause == device.relapse_cause), None)
+    conditions = {row.condition for row in status.health if row.node == device.node}
+    return next((fault for condition, fault in ONCE.items() if condition in conditions), None)

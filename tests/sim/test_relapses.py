@@ -1,0 +1,133 @@
+"""Faults that last or return cost few answers, and no healthy device."""
+
+import asyncio
+
+import pytest
+
+from coeld.wire.layout import Standing
+from tests.sim.test_failover import assert_all_answered, blamed, run
+
+
+async def keep_asking(swarm, entry, for_s: float, pause_s: float = 0.0) -> None:
+    until_s = swarm.world.now + for_s
+    while swarm.world.now < until_s:
+        entry.ask(30)
+        await swarm.finish()
+        await asyncio.sleep(pause_s)
+
+
+def relapses(member):
+    return member.device.node.perception.me.relapses
+
+
+def takes_part(member, answer) -> bool:
+    return member.name in answer.done.devices
+
+
+@pytest.mark.parametrize("role", [0, 2], ids=["coordinator", "rank"])
+def test_a_device_that_always_miscomputes_fails_its_tests_and_joins_no_answer(role) -> None:
+    async def scene(swarm) -> None:
+        members = await swarm.roles()
+        faulty, entry = members[role], members[1]
+        faulty.faults.miscomputes = True
+        await keep_asking(swarm, entry, 100)
+        assert_all_answered(swarm)
+        assert not any(takes_part(faulty, answer) for answer in swarm.answers[4:])
+        assert (relapses(faulty).count, relapses(faulty).barred) == (3, True)
+        layout = entry.device.table.layout
+        standing = {each.device: each.standing for each in layout.participants}
+        assert faulty.id not in layout.holders
+        assert standing[faulty.id] is Standing.LAST_RESORT
+        assert swarm.saved_relapses.keys() == {faulty.id}
+
+    run(scene, count=4)
+
+
+@pytest.mark.parametrize("is_repaired", [True, False])
+def test_a_restarted_device_is_tested_at_once(is_repaired: bool) -> None:
+    async def scene(swarm) -> None:
+        _coordinator, entry, faulty, _fourth = await swarm.roles()
+        faulty.faults.miscomputes = True
+        await keep_asking(swarm, entry, 5)
+        await asyncio.sleep(70)
+        assert relapses(faulty).count == 3
+        faulty.kill()
+        faulty.faults.miscomputes = not is_repaired
+        await asyncio.sleep(5)
+        swarm.start(faulty.device, faulty.deadline_ms)
+        await keep_asking(swarm, entry, 20)
+        assert takes_part(faulty, swarm.answers[-1]) == is_repaired
+        assert relapses(faulty).count == (3 if is_repaired else 4)
+        assert_all_answered(swarm)
+
+    run(scene, count=4)
+
+
+@pytest.mark.parametrize("for_s", [100, pytest.param(3600, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("fault", "most"), [("dies", 1), ("dies_in_answers", 6)])
+def test_an_engine_that_keeps_dying_interrupts_few_answers(fault, most, for_s) -> None:
+    async def scene(swarm) -> None:
+        coordinator, entry, faulty = await swarm.roles()
+        setattr(faulty.faults, fault, True)
+        await keep_asking(swarm, entry, for_s)
+        assert_all_answered(swarm)
+        lost = {row for row in swarm.findings if row.why and row.condition == "failed"}
+        assert {row.node for row in lost} == {faulty.id}
+        assert 1 <= len(lost) <= most
+        assert (relapses(faulty).cause, relapses(faulty).untested) == ("died", True)
+        assert not coordinator.engine_deaths
+
+    run(scene)
+
+
+def test_a_hung_engine_is_restarted_and_returns() -> None:
+    async def scene(swarm) -> None:
+        hung, entry, _third = members = await swarm.roles()
+        hung.faults.hangs = True
+        await keep_asking(swarm, entry, 1)
+        while not hung.engine_deaths:  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+        hung.faults.hangs = False
+        await asyncio.sleep(15)
+        assert await swarm.roles() == members
+        assert takes_part(hung, swarm.answers[-1])
+        assert (relapses(hung).count, relapses(hung).cause) == (1, "hung")
+        assert_all_answered(swarm)
+
+    run(scene)
+
+
+@pytest.mark.parametrize("stall_s", [5, 40])
+@pytest.mark.parametrize("how", ["reads", "page faults", "stopped"])
+def test_an_answer_outlasts_a_stall_of_all_engines(how: str, stall_s: float) -> None:
+    async def scene(swarm) -> None:
+        members = await swarm.roles()
+        for member in members:
+            member.ask(30)
+        await asyncio.sleep(1)
+        for member in members:
+            member.faults.disk_stalls, member.faults.hangs = how == "reads", how == "page faults"
+            if how == "stopped":
+                member.engine.process.stall(stall_s)
+        await asyncio.sleep(stall_s)
+        for member in members:
+            member.faults.disk_stalls = member.faults.hangs = False
+        await swarm.finish()
+        assert_all_answered(swarm)
+        assert not any(member.engine_deaths for member in members)
+        assert not swarm.saved_relapses
+        assert how != "reads" or not blamed(swarm)
+
+    run(scene)
+
+
+def test_a_stopped_engine_that_has_no_standby_is_waited_for() -> None:
+    async def scene(swarm) -> None:
+        coordinator, other = await swarm.roles()
+        coordinator.ask(30)
+        await asyncio.sleep(1)
+        other.engine.process.stall(40)
+        await swarm.finish()
+        assert_all_answered(swarm)
+
+    run(scene, count=2, layers=7)
