@@ -206,7 +206,9 @@ class Worker:
         out = stage.forward(batch._replace(logits=False, error=0.0), hidden, usage)
         computed_us = int((time.monotonic() - started_s) * 1e6)
         errors = batch.hop_errors(self._layers, self._layers.stop)
-        coded = encode_for(self._connection.link(), out, errors) if batch.error else None
+        # The last stage returns few rows, and their errors would go straight into the logits.
+        rounds = batch.error and self._layers.stop < self._local.runner.shape.layers
+        coded = encode_for(self._connection.link(), out, errors) if rounds else None
         output = frames.pack_rows(out, coded)
         counts = b"" if usage.row_counts is None else usage.row_counts.tobytes()
         return PeerReply(
