@@ -210,6 +210,7 @@ class Engine:
             kv_bytes=sum(each.kv.bytes for each in models) - guest_bytes,
             guest_kv_bytes=guest_bytes,
             kv_copy_bytes=sum(each.kv.copies.bytes for each in models),
+            kv_spilled_bytes=sum(each.kv.copies.spilled_bytes for each in models),
             copying=any(each.copier.busy for each in models),
             preemptions=sum(each.scheduler.preemptions for each in models),
             requests=sum(len(each.scheduler.active) for each in models),
