@@ -22,12 +22,14 @@ from coeld.engine.text.chat_template import offered, unused_fields
 from coeld.engine.text.dialects import HARMONY, HERMES, Expected, thoughts_after
 from coeld.engine.text.echo import PromptEcho
 from coeld.engine.text.grammars import grammar_of
+from coeld.engine.text.line_limits import LineLimits
 from coeld.engine.text.masks import Mask, Masking, in_lark
 from coeld.engine.text.output_parser import OutputParser, OutputPiece
 from coeld.engine.text.prompts import FIM_ENDS, Prompt, prefill_of, prompt_for
+from coeld.engine.text.reasoning_budget import ReasoningBudget, budget_for
 from coeld.engine.text.repetition import RepetitionGuard, requested_count
 from coeld.engine.text.resuming import open_reasoning
-from coeld.engine.text.schemas import best_effort, enforceable, resolved
+from coeld.engine.text.schemas import enforceable, enforceable_tool
 from coeld.engine.text.tokenizer import Context, ModelText, Stream
 from coeld.engine.vision.images import Files
 from coeld.errors import BadRequest, CoeldError
@@ -37,7 +39,7 @@ from coeld.wire.images import OMITTED, without
 from coeld.wire.ipc.events import Payload
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.stats import RequestCounts
-from coeld.wire.requests import GenerationRequest, OutputFormat, Tool
+from coeld.wire.requests import USUAL_SAMPLING, GenerationRequest, OutputFormat
 
 LETTERS: Final = string.ascii_letters + string.digits
 ID_LETTERS: Final = 9
@@ -45,9 +47,8 @@ ID_LETTERS: Final = 9
 REPORT_S: Final = 0.5
 """The number of generated tokens is sent to the agent at most this often. So is the text of an
 answer that is not streamed: each event wakes the agent, which takes a core from the kernels."""
-NO_ARGUMENTS: Final = {"type": "object", "properties": {}}
-USUAL: Final = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
-"""llama.cpp and Ollama sample like this if neither the request nor the model sets a value."""
+HELD_TOKENS_MAX: Final = 32
+"""The ids and log probabilities of this many tokens may wait for their text."""
 
 
 class AnswerHost(Protocol):
@@ -73,6 +74,7 @@ class PromptReport(NamedTuple):
     """Holds what `Done` says about the prompt, under the same names."""
 
     dropped_messages: int
+    dropped_files: int
     omitted_attachments: int
     ignored_fields: tuple[str, ...]
     context: list[int] | None
@@ -91,7 +93,7 @@ def request_for(
     if it sets none. Raises BadRequest, ContextTooLong."""
     prompt = prompt_for(text, ask, context, files)
     report = _report(text, ask, prompt, context)
-    stream, mask = _output_format(text, ask, prompt.source, prompt.tokens, host)
+    stream, mask, budget = _output_format(text, ask, prompt.source, prompt.tokens, host)
     if not ask.shift:
         context = context.at_most(ask.context_tokens)
     param = "prompt" if ask.messages is None else "messages"
@@ -99,11 +101,14 @@ def request_for(
     text.check(ask.logit_bias, "logit_bias")
     text.check(ask.stop_token_ids, "stop_token_ids")
     sampler = Sampler(
-        sampling_of(ask, text.manifest.sampling, text.manifest.suppress_tokens),
+        sampling_of(
+            _with_text_bias(text, ask), text.manifest.sampling, text.manifest.suppress_tokens
+        ),
         prompt.tokens,
         rules=mask,
         top_logprobs=ask.logprobs,
         guard=_guard(text, ask),
+        budget=budget,
     )
     echo = PromptEcho(ask, prompt.tokens, text, sink.send) if ask.echo else None
     output = OutputProcessor(ask, text, stream, sampler, report, context, echo, sink, host)
@@ -131,6 +136,11 @@ def request_for(
     )
 
 
+def _with_text_bias(text: ModelText, ask: GenerationRequest) -> GenerationRequest:
+    bias = {token: value for one, value in ask.text_bias.items() for token in text.tokens(one)}
+    return replace(ask, logit_bias=bias | ask.logit_bias)
+
+
 def _guard(text: ModelText, ask: GenerationRequest) -> RepetitionGuard | None:
     if ask.ignore_eos or not ask.repetition_guard:
         return None
@@ -141,7 +151,8 @@ def _report(
     text: ModelText, ask: GenerationRequest, prompt: Prompt, context: Context
 ) -> PromptReport:
     """Raises BadRequest if the request is strict, and a part of it has no effect."""
-    ignored = (*ask.ignored_fields, *unused_fields(text, ask))
+    kept = replace(ask, messages=prompt.messages or ask.messages)
+    ignored = (*ask.ignored_fields, *unused_fields(text, kept))
     omitted = (text.decode(prompt.tokens) if ask.context else prompt.source).count(OMITTED)
     advice = "Leave that out, or turn off x_coeld.strict."
     if ask.strict and ignored:
@@ -152,11 +163,12 @@ def _report(
     tokens = None if ask.context is None else prompt.tokens
     if tokens and prompt.images:  # tokens cannot carry an image, so the next turn finds a note
         tokens = prompt_for(text, without(ask, ask.images), context, {}).tokens
-    return PromptReport(ask.dropped_messages + prompt.dropped_messages, omitted, ignored, tokens)
+    dropped = ask.dropped_messages + prompt.dropped_messages
+    return PromptReport(dropped, prompt.dropped_files, omitted, ignored, tokens)
 
 
 def _end_tokens(text: ModelText, ask: GenerationRequest) -> frozenset[int]:
-    own = (*text.eos_tokens, *(text.ids_of(FIM_ENDS) if ask.suffix else ()))
+    own = (*text.eos_tokens, *(text.ids_of(FIM_ENDS) if ask.fills_middle else ()))
     return frozenset(ask.stop_token_ids).union(() if ask.ignore_eos else own)
 
 
@@ -164,8 +176,8 @@ def sampling_of(
     ask: GenerationRequest, recommended: Mapping[str, float], suppressed: tuple[int, ...] = ()
 ) -> Sampling:
     """Take each option from the field of the same name in the request, else from the model's
-    recommendation, else from USUAL, else from its default."""
-    defaults = {**USUAL, **recommended}
+    recommendation, else from USUAL_SAMPLING, else from its default."""
+    defaults = {**USUAL_SAMPLING, **recommended}
     options: dict[str, Any] = {}
     for option in fields(Sampling):
         if (value := getattr(ask, option.name)) is not None:
@@ -179,9 +191,9 @@ def sampling_of(
 
 def _output_format(
     text: ModelText, ask: GenerationRequest, prompt: str, prompt_tokens: list[int], host: AnswerHost
-) -> tuple[Stream, Mask | None]:
-    """Return the stream that parses the answer, and the mask that constrains it, if any.
-    Raises BadRequest."""
+) -> tuple[Stream, Mask | None, ReasoningBudget | None]:
+    """Return the stream that parses the answer, and the mask and the budget that constrain it, if
+    any. Raises BadRequest."""
     try:
         expected = _expected(text, ask, prompt)
         reader = None if ask.messages is None else OutputParser(expected)
@@ -190,7 +202,9 @@ def _output_format(
         param = "response_format" if ask.form else "tools"
         raise BadRequest(f"{param}: a schema is nested too deeply. Flatten it.", param) from None
     before = prompt_tokens if reader is None or prefill_of(ask) or expected.in_reasoning else ()
-    return text.stream(ask.stop, reader, before, ask.skip_special_tokens), mask
+    begun = open_reasoning(text, ask, prompt)
+    budget = budget_for(text, ask, expected, reader, begun) if reader else None
+    return text.stream(ask.stop, reader, before, ask.skip_special_tokens), mask, budget
 
 
 def _needs_grammar(ask: GenerationRequest, expected: Expected) -> bool:
@@ -218,7 +232,7 @@ def _expected(text: ModelText, ask: GenerationRequest, prompt: str) -> Expected:
     # A model that was not trained on tools, and is forced to call one, may never stop calling.
     default = text.knows_tools or not required
     parallel = default if ask.parallel_calls is None else ask.parallel_calls
-    tools = tuple(_enforceable_tool(tool, required) for tool in offered(ask))
+    tools = tuple(enforceable_tool(tool, required) for tool in offered(ask))
     reasoning = open_reasoning(text, ask, prompt)
     thoughts = thoughts_after(prompt.removesuffix(reasoning), prefill_of(ask), text.written)
     return Expected(
@@ -238,16 +252,6 @@ def _enforceable_form(form: OutputFormat) -> OutputFormat:
         return in_lark(form)
     schema = {"type": "object"} if form.value == {} else form.value
     return replace(form, value=enforceable(schema, form.strict, "response_format", "the schema"))
-
-
-def _enforceable_tool(tool: Tool, required: bool) -> Tool:
-    schema = tool.parameters or NO_ARGUMENTS
-    if resolved(schema, schema).get("type") != "object":
-        schema = schema | {"type": "object"}
-    if tool.strict or required:
-        subject = f"the schema of {tool.name!r}"
-        return replace(tool, parameters=enforceable(schema, tool.strict, "tools", subject))
-    return replace(tool, parameters=best_effort(schema))
 
 
 def _mask(
@@ -295,11 +299,13 @@ class OutputProcessor:
         self._generated_tokens = 0
         self._inherited_tokens = len(ask.relayed.tokens) if ask.relayed else 0
         self._is_relayed = ask.relayed is not None
-        self._unreported: list[int] = []
-        """These tokens belong in the next TokensSent."""
+        self._returns_tokens = ask.return_tokens
+        self._lines = LineLimits(ask) if ask.indent_min or ask.decode_s_max else None
         self._report_due_s = 0.0
         self._sends_each_token = ask.stream or ask.logprobs is not None
         self._unsent: list[OutputPiece] = []
+        self._unsent_tokens: list[int] = []
+        self._unsent_logprobs: list[events.Logprob] = []
 
     def token(self, token: int) -> bool:
         if self._echo:
@@ -310,19 +316,26 @@ class OutputProcessor:
             self._count_token()
         self._requantized_max = max(self._requantized_max, self._host.requantized_experts)
         pieces, stopped = self._stream.push(token)
+        pieces = self._within_lines(pieces, is_new)
+        stopped |= bool(self._lines and self._lines.is_reached)
         if any(piece.kind == "reasoning" for piece in pieces):
             self._reasoning_tokens += 1
         if not is_new:
             return stopped
         if self._sampler.likely:
             logprob = convert(self._text.logprob(self._sampler.likely), events.Logprob)
-            self._send(events.TextDelta("", (logprob,)))
+            self._unsent_logprobs.append(logprob)
         self._unsent += pieces
-        if self._is_relayed:
-            self._unreported.append(token)
+        self._unsent_tokens.append(token)
         if self._sends_each_token:
             self._send_tokens()
         return stopped
+
+    def _within_lines(self, pieces: list[OutputPiece], is_new: bool) -> list[OutputPiece]:
+        if self._lines is None:
+            return pieces
+        text = self._lines.kept("".join(piece.text for piece in pieces), is_new)
+        return [OutputPiece("text", text)] if text else []
 
     def _count_token(self) -> None:
         if not self._is_relayed:
@@ -333,16 +346,29 @@ class OutputProcessor:
             self._send_tokens()
 
     def _send_tokens(self) -> None:
+        """Ids and log probabilities wait for their text. So does TokensSent, or a successor would
+        never send them."""
+        tokens = tuple(self._unsent_tokens)
+        may_wait = self._returns_tokens or self._unsent_logprobs
+        if may_wait and not self._unsent and len(tokens) < HELD_TOKENS_MAX:
+            return
         self._send_text()
-        if self._unreported:
-            self._send(events.TokensSent(tuple(self._unreported)))
-            self._unreported.clear()
+        if self._is_relayed and tokens:
+            self._send(events.TokensSent(tokens))
 
     def _send_text(self) -> None:
-        pieces, self._unsent = self._unsent, []
+        logprobs = tuple(self._unsent_logprobs)
+        tokens = tuple(self._unsent_tokens) if self._returns_tokens else ()
+        pieces, self._unsent, self._unsent_tokens, self._unsent_logprobs = self._unsent, [], [], []
+        if (logprobs or tokens) and not any(piece.kind == "text" for piece in pieces):
+            self._send(events.TextDelta("", logprobs, tokens))
         for kind, run in groupby(pieces, lambda piece: piece.kind):
             text = "".join(piece.text for piece in run)
-            self._send(events.TextDelta(text) if kind == "text" else events.Reasoning(text))
+            if kind == "text":
+                self._send(events.TextDelta(text, logprobs, tokens))
+                logprobs = tokens = ()
+            else:
+                self._send(events.Reasoning(text))
 
     def _send_calls(self, calls: Sequence[Parsed]) -> None:
         if self._sampler.has_looped:  # a client would run every copy of a call
@@ -360,10 +386,12 @@ class OutputProcessor:
             self._echo.flush()
         ending = self._stream.finish(cut=reason == "length")
         stop = self._stream.stopped_by
-        self._unsent += ending.pieces
+        self._unsent += self._within_lines(ending.pieces, False)
         self._send_text()
         self._send_calls(ending.calls)
-        if stop is not None:
+        if self._lines and self._lines.is_reached:
+            reason = "length"
+        elif stop is not None:
             reason = "length" if self._is_json else "stop"
         elif ending.incomplete_call:
             reason = "length"
@@ -375,6 +403,7 @@ class OutputProcessor:
             stop_sequence=stop if reason == "stop" else None,
             incomplete_call=ending.incomplete_call,
             dropped_messages=report.dropped_messages,
+            dropped_files=report.dropped_files,
             omitted_attachments=report.omitted_attachments,
             ignored_fields=report.ignored_fields,
             context=(*report.context, *generated) if report.context else (),
@@ -385,6 +414,7 @@ class OutputProcessor:
             devices=tuple(sorted(request.devices)),
             completion_tokens=request.generated,
             reasoning_tokens=self._reasoning_tokens,
+            reasoning_budget_reached=bool(self._sampler.budget and self._sampler.budget.is_reached),
             prefill_s=round(request.stats.prefill_s, 6),
             decode_s=round(request.stats.decode_s, 6),
             prefill_split=_split(request.stats.prefill_usage),

@@ -180,6 +180,20 @@ class GrammarMask(Protocol):
         ...
 
 
+class TokenBudget(Protocol):
+    """Dictates some tokens of an answer, such as those that close its reasoning."""
+
+    is_reached: bool
+
+    def forced(self, rules: GrammarMask | None) -> int | None:
+        """Return the next token, or None if the model chooses it."""
+        ...
+
+    def add(self) -> None:
+        """Count the next token."""
+        ...
+
+
 class Likely(NamedTuple):
     """Pairs a token with the natural logarithm of its probability."""
 
@@ -198,6 +212,7 @@ class Sampler:
         rules: GrammarMask | None = None,
         top_logprobs: int | None = None,
         guard: RepetitionGuard | None = None,
+        budget: TokenBudget | None = None,
     ) -> None:
         """`likely` lists the `top_logprobs` likeliest tokens beside the chosen one. Without a
         `guard`, the answer goes on even if it repeats itself."""
@@ -213,7 +228,7 @@ class Sampler:
             for token in prompt[-self.sampling.penalty_window :]:
                 self._count(token)
         self.rules, self._top_logprobs = rules, top_logprobs
-        self._guard = guard
+        self._guard, self.budget = guard, budget
         self._unchecked_tokens, self._was_bounded = 0, False
         self.complete = False
         """Nothing may follow."""
@@ -244,15 +259,19 @@ class Sampler:
 
     def choose(self, logits: NDArray[np.float32]) -> int:
         """Return the next token for logits (V,)."""
-        adjusted = self._adjusted(logits)
-        token = choose(adjusted, self.sampling, self._generator)
+        if self.budget and (token := self.budget.forced(self.rules)) is not None:
+            self.replay(token, len(logits))
+        else:
+            token = choose(self._adjusted(logits), self.sampling, self._generator)
+            self._take(token)
         if self._top_logprobs is not None:
             self.likely = likeliest(logits, token, self._top_logprobs)
-        self._take(token)
         return token
 
     def replay(self, token: int, vocab: int) -> None:
         """Get into the state of a sampler that has chosen this token, without its logits."""
+        if self.budget:
+            self.budget.forced(self.rules)
         if self.rules is not None:  # to mend a tool call, the rules need to see what was wanted
             logits = np.zeros(vocab, np.float32)
             logits[token] = CERTAIN_LOGIT
@@ -265,6 +284,8 @@ class Sampler:
         if self._penalizes and token not in self._counts and not (self._seen == token).any():
             self._seen = np.append(self._seen, token)
         self._count(token)
+        if self.budget:
+            self.budget.add()
         if self.rules is not None:
             self.complete = self.rules.add(token)
         self.repeats = not self.complete and self._loops(token)

@@ -25,6 +25,11 @@ UNSET: Final = {
     "typical_p": (1,),
 }
 """These values turn a parameter off."""
+OWN_PARAMETERS: Final = (
+    "kl_budget", "think", "schema_descriptions", "reasoning_budget_tokens",
+    "continue_final_message",
+)  # fmt: skip
+"""A Modelfile of Ollama cannot have these."""
 
 Effort = Literal["none", "minimal", "low", "medium", "high", "xhigh", "max"]
 _Tokens = Annotated[int, Meta(ge=1, le=1 << 24)]
@@ -42,8 +47,8 @@ class ExampleMessage(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Defaults(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Holds the values for what a request leaves out. Except for `kl_budget` and
-    `schema_descriptions`, names and meanings are those of Ollama's requests."""
+    """Holds the values for what a request leaves out. Except for those in OWN_PARAMETERS,
+    names and meanings are those of Ollama's requests."""
 
     system: str = ""
     messages: tuple[ExampleMessage, ...] = ()
@@ -62,6 +67,8 @@ class Defaults(Struct, frozen=True, kw_only=True, omit_defaults=True):
     kl_budget: _Share | None = None
     think: bool | Effort | None = None
     schema_descriptions: bool | None = None
+    reasoning_budget_tokens: Annotated[int, Meta(ge=-1, le=1 << 24)] | None = None
+    continue_final_message: bool | None = None
 
     def __bool__(self) -> bool:
         return self != Defaults()

@@ -18,7 +18,12 @@ from coeld.wire.fair_queue import NO_TICKET, Ticket
 Role = Literal["system", "user", "assistant", "tool"]
 FinishReason = Literal["stop", "length", "tool_calls"]
 PRIVATE_TAG_BITS: Final = 30
-REPORTED_SAMPLING: Final = ("temperature", "top_p", "frequency_penalty", "presence_penalty")
+REPORTED_SAMPLING: Final = (
+    *("temperature", "top_p", "frequency_penalty", "presence_penalty"),
+    *("top_k", "min_p", "repetition_penalty"),
+)
+USUAL_SAMPLING: Final = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
+"""llama.cpp and Ollama sample like this if neither the request nor the model sets a value."""
 
 
 class Call(Struct, frozen=True, kw_only=True):
@@ -69,6 +74,13 @@ class OutputFormat(Struct, frozen=True, kw_only=True):
     """If set, keywords that cannot be enforced are refused instead of ignored."""
 
 
+class SourceFile(Struct, frozen=True):
+    """Holds a part of another file, which helps to fill in the middle."""
+
+    text: str
+    filename: str = ""
+
+
 class Relayed(Struct, frozen=True, kw_only=True):
     """Lets any member compute an answer as the device that received the request would."""
 
@@ -94,10 +106,13 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     messages: tuple[Message, ...] | None = None
     images: dict[str, bytes] = {}
     """This maps the marks in the messages to files: see coeld.wire.images."""
-    prompt: str | tuple[int, ...] | None = None
-    """This is a text or its tokens."""
+    prompt: str | tuple[int | str, ...] | None = None
+    """This is a text, or tokens that may have texts between them."""
     suffix: str = ""
     """The model fills in the middle between `prompt` and this."""
+    files: tuple[SourceFile, ...] | None = None
+    """These precede the prompt, the last ones if not all fit. Unless this is None, the model fills
+    in the middle even without a suffix."""
     echo: bool = False
     """The answer begins with `prompt`, and `logprobs` covers its tokens, too."""
     tools: tuple[Tool, ...] = ()
@@ -111,6 +126,10 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     """Unless this is False, the last message gets the descriptions in the schema of `form`."""
     effort: Effort | None = None
     """This sets how much the model reasons first."""
+    effort_is_named: bool = False
+    """The client has chosen this level, and not merely turned reasoning on."""
+    reasoning_budget_tokens: int | None = None
+    """Reasoning is closed after so many tokens. -1 sets no limit, whatever the effort."""
     template: dict[str, Any] = {}
     """The chat template also gets these variables, such as enable_thinking."""
     date_s: float | None = None
@@ -120,6 +139,8 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     """The model answers from these sources, which usually have `title` and `text`."""
     continue_final: bool = False
     """Continue a final assistant message (prefill) instead of starting a new turn."""
+    add_generation_prompt: bool = True
+    """The prompt ends with the beginning of the assistant's turn."""
     truncate: bool | None = None
     """Drop the oldest turns of a conversation that does not fit the context."""
     truncate_ahead: bool = False
@@ -135,6 +156,10 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     max_tokens: int | None = None
     stop: tuple[str, ...] = ()
     stop_token_ids: tuple[int, ...] = ()
+    indent_min: int = 0
+    """The answer ends at a new line that begins with fewer spaces and tabs."""
+    decode_s_max: float = 0.0
+    """The answer ends at the first line break after this much decoding; 0 sets no limit."""
     ignore_eos: bool = False
     skip_special_tokens: bool = True
     repetition_guard: bool = True
@@ -152,8 +177,12 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     penalty_window: int | None = None
     """See coeld.engine.sampler.Sampling."""
     logit_bias: dict[int, float] = {}
+    text_bias: dict[str, float] = {}
+    """This works like `logit_bias`, on each token of each text."""
     logprobs: int | None = None
     """Return the log probability of each token, and of this many alternatives."""
+    return_tokens: bool = False
+    """Fill in `TextDelta.tokens`."""
     seed: int | None = None
     cache_prompt: bool = True
     tenant: int = 0
@@ -170,6 +199,10 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     ticket: Ticket = NO_TICKET
     relayed: Relayed | None = None
     """This is set if another member could continue the answer: see coeld.agent.forwarding."""
+
+    @property
+    def fills_middle(self) -> bool:
+        return bool(self.suffix) or self.files is not None
 
 
 class Admitted(Struct, frozen=True, tag_field="ev", tag="admitted"):
@@ -211,6 +244,7 @@ class Logprob(Struct, frozen=True):
     bytes: tuple[int, ...]
     top: tuple["Logprob", ...] = ()
     """These were the likeliest tokens in its place, in descending order."""
+    id: int = 0
 
 
 class TextDelta(Struct, frozen=True, tag_field="ev", tag="token"):
@@ -218,6 +252,8 @@ class TextDelta(Struct, frozen=True, tag_field="ev", tag="token"):
 
     text: str
     logprobs: tuple[Logprob, ...] = ()
+    tokens: tuple[int, ...] = ()
+    """Both cover the tokens since the last such event, of which some may have given no text."""
 
 
 class Reasoning(Struct, frozen=True, tag_field="ev", tag="reasoning"):
@@ -258,6 +294,8 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     """This many tokens of the prompt came from the prefix cache."""
     completion_tokens: int
     reasoning_tokens: int = 0
+    reasoning_budget_reached: bool = False
+    """The reasoning was closed before the model had finished it."""
     repeats: bool = False
     """It repeated itself, and was cut off or, within a schema, led out of the loop."""
     context_limit: str = ""
@@ -268,6 +306,8 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     """The output was cut off after a tool call had begun, so no call was delivered."""
     dropped_messages: int = 0
     """`GenerationRequest.truncate` removed this many messages."""
+    dropped_files: int = 0
+    """So many of `GenerationRequest.files` did not fit."""
     omitted_attachments: int = 0
     """The prompt has a note in place of this many images and files."""
     ignored_fields: tuple[str, ...] = ()

@@ -156,19 +156,22 @@ def test_settings_reach_the_model_and_a_failed_retry_keeps_the_answer(
     ask(browser, "echo")
     assert browser.run("document.activeElement.id") == "temperature"
     fill(browser, "temperature", "0")
+    fill(browser, "reasoning-budget", "64")
     click(browser, "#send")
     browser.until(ANSWERED)
     answer = last_message(browser)["content"]
-    assert {"temperature": 0, "kl_budget": 0.03, "effort": "none"}.items() <= json.loads(
-        answer
-    ).items()
+    sent = {"temperature": 0, "kl_budget": 0.03, "effort": "none", "reasoning_budget_tokens": 64}
+    assert sent.items() <= json.loads(answer).items()
 
     no_parser = "{ const f = fetch; fetch = (u, o) => f(u.replace('/markdown', '/none'), o) }"
     browser.command("Page.addScriptToEvaluateOnNewDocument", source=no_parser)
     browser.open(url)
     browser.until(f"{ANSWERED} && !document.getElementById('reasoning').hidden")
     assert text_of(browser, ".reply .text") == answer
-    assert text_of(browser, "#system-preview") == "temperature 0 · kl_budget 0.03"
+    assert (
+        text_of(browser, "#system-preview")
+        == "temperature 0 · kl_budget 0.03 · reasoning_budget_tokens 64"
+    )
 
     for question, kept_in in ("toolong", ".text"), ("fail", ".previous p"):
         browser.run(f"document.querySelector('.question').message.content = {question!r}")

@@ -113,12 +113,22 @@ def test_thinking_is_switched_by_option_and_in_a_chat(
     for option, effort in ("--think", "medium"), ("--no-think", "none"):
         assert main(["ask", "--socket", str(device.socket), option, "echo"]) == 0
         assert json.loads(capsys.readouterr().out)["effort"] == effort
+    assert (
+        main(["ask", "--socket", str(device.socket), "--think", "--reasoning-budget=9", "echo"])
+        == 0
+    )
+    asked = json.loads(capsys.readouterr().out)
+    assert (asked["reasoning_budget_tokens"], asked["effort_is_named"]) == (9, False)
     terminal = chat(device, tmp_path)
+    terminal.type("/think 7\r")
+    terminal.until("for at most 7 tokens.")
+    terminal.until("> ")
     terminal.type("/nothink\r")
     terminal.until("Thinking is off.")
     terminal.until("> ")
     terminal.type("echo\r")
-    assert re.search(r'"effort": ?"none"', re.sub(r"[\r\n]+", "", terminal.until("}\r\n")))
+    shown = re.sub(r"\s+", "", terminal.until("}\r\n"))
+    assert all(part in shown for part in ('"effort":"none"', '"reasoning_budget_tokens":7'))
     terminal.until("> ")
     terminal.type("\x04")
     assert terminal.ends() == 0

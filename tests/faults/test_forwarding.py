@@ -287,6 +287,10 @@ def test_every_protocol_continues_with_the_same_text(trio) -> None:
             {"messages": messages, "format": SCHEMA, "options": SAMPLED},
             lambda event: event["message"]["content"],
         ),
+        "/completion": (
+            {"prompt": "Go on.", "n_predict": 60, "n_probs": 1} | LONG,
+            lambda event: event["content"] + "".join(map(str, event["tokens"])),
+        ),
     }
 
     def texts(then=lambda: None) -> list[str]:
@@ -297,7 +301,9 @@ def test_every_protocol_continues_with_the_same_text(trio) -> None:
             return ["".join(map(*each)) for each in zip(readers, streams, strict=True)]
 
     def kill_both() -> None:
-        poll(lambda: [r["state"] for r in entry.status()["requests"]] == ["decode"] * 4)
+        poll(
+            lambda: [r["state"] for r in entry.status()["requests"]] == ["decode"] * len(protocols)
+        )
         assert entry.name not in trio.coordinators()
         for device in others:
             device.kill()

@@ -114,6 +114,14 @@ def embed(rng: Random) -> Iterator[Any]:
 def tokenize(rng: Random) -> Iterator[Any]:
     yield from tools(rng)
     yield {"prompt": rng.choice("\0😀") * 20_000}
+    yield {"content": rng.choice("\0😀") * 20_000, "with_pieces": True}
+
+
+def native(rng: Random) -> Iterator[Any]:
+    several = {"n_cmpl": 128, "n_predict": 1, "stop": [f"{n:\0>500}" for n in range(100)]}
+    yield {"prompt": "a", "input_prefix": "", "input_suffix": "", **several}
+    yield {"prompt": [1, *[""] * 50_000], "n_predict": 1, "n_probs": 20}
+    yield {"prompt": "a", "n_predict": 1, "logit_bias": [[chr(256 + n), 1] for n in range(4096)]}
 
 
 def detokenize(rng: Random) -> Iterator[Any]:
@@ -130,7 +138,7 @@ def _each(method: str, paths: str, bodies: Bodies) -> dict[str, Bodies]:
 
 ROUTES: dict[str, Bodies] = {
     **_each("GET", "/ /page/member /page/{name} /metrics /status /healthz /keys", nothing),
-    **_each("GET", "/auction /gossip", nothing),
+    **_each("GET", "/auction /gossip /health /v1/health /props", nothing),
     **_each("GET", "/v1/models /v1/models/{name:path} /v1/responses/{id}", nothing),
     **_each("GET", "/api/tags /api/ps /api/version /catalogue /catalogue/fits", nothing),
     "DELETE /v1/responses/{id}": nothing,
@@ -142,6 +150,8 @@ ROUTES: dict[str, Bodies] = {
     **_each("POST", "/v1/rerank /v2/rerank /rerank /v1/reranking /reranking", rerank),
     **_each("POST", "/v1/messages /v1/messages/count_tokens", messages),
     **_each("POST", "/tokenize /v1/tokenize", tokenize),
+    **_each("POST", "/completion /completions /infill", native),
+    "POST /apply-template": tools,
     "POST /detokenize": detokenize,
     "POST /v1/chat/completions": chat,
     "POST /v1/completions": completions,

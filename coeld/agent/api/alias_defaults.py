@@ -33,12 +33,16 @@ def _filled(ask: GenerationRequest, defaults: Defaults, choice: int) -> Generati
         "truncate": True if defaults.num_ctx else None,
         "kl_budget": defaults.kl_budget,
         "schema_descriptions": defaults.schema_descriptions,
+        "reasoning_budget_tokens": defaults.reasoning_budget_tokens,
     }
+    is_free_text = ask.form is None and ask.tool_choice != "required"
     return replace(
         ask,
         **{name: value for name, value in options.items() if getattr(ask, name) is None},
         messages=_messages(ask, defaults),
         effort=_effort(defaults) or ask.effort,
+        effort_is_named=isinstance(defaults.think, str) or ask.effort_is_named,
+        continue_final=ask.continue_final or bool(defaults.continue_final_message and is_free_text),
         stop=ask.stop or defaults.stop,
         context_tokens=ask.context_tokens or defaults.num_ctx or 0,
     )

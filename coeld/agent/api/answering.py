@@ -125,7 +125,7 @@ class Answering:
         asked = exchange.parsed
         find = self._models.find_chat if asked.asks else self._models.find
         model = await find(asked.model)
-        asks = for_model(asked, model, self._models, context)
+        asks = exchange.asks = for_model(asked, model, self._models, context)
         self.names.add(asked.model, model)
         exchange.begin(secrets.token_hex(12), time.time(), model.name)
         self.counters["requests"] += 1

@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 from coeld.agent.api.failures import failure
 from coeld.agent.api.openai.request import ParsedBody
 from coeld.errors import CoeldError
-from coeld.wire.requests import AnswerEvent
+from coeld.wire.requests import AnswerEvent, GenerationRequest
 
 
 class Exchange(ABC):
@@ -21,6 +21,8 @@ class Exchange(ABC):
     keeps_stream: ClassVar = False
     """A stream ends with the whole answer, so all of it stays in memory."""
     parsed: ParsedBody
+    asks: tuple[GenerationRequest, ...] = ()
+    """From `begin` on, these are the parsed requests with the defaults of their alias."""
     recalled_bytes = 0
     """The request refers to stored messages of this size, beside its body."""
     keep_alive_s: float | None = None

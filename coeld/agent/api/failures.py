@@ -1,4 +1,4 @@
-"""Builds HTTP errors in OpenAI's format, and converts them for Ollama's and Anthropic's clients."""
+"""Builds HTTP errors in OpenAI's format, and converts them for the other protocols."""
 
 import json
 from typing import Any, Final
@@ -23,6 +23,12 @@ ANTHROPIC_TYPES: Final = {
     413: "request_too_large",
     500: "api_error",
     503: "overloaded_error",
+}
+LLAMACPP_PATHS: Final = ("/completion", "/infill", "/props", "/apply-template")
+LLAMACPP_TYPES: Final = {
+    401: "authentication_error",
+    403: "permission_error",
+    404: "not_found_error",
 }
 
 
@@ -60,7 +66,16 @@ def for_path(path: str, response: JSONResponse) -> JSONResponse:
     """Convert an error to the format of the protocol that is served at `path`."""
     if path.startswith("/api/"):
         return as_ollama(response)
+    if path in LLAMACPP_PATHS:
+        return as_llamacpp(response)
     return as_anthropic(response) if path.startswith("/v1/messages") else response
+
+
+def as_llamacpp(response: JSONResponse) -> JSONResponse:
+    error, status = _error_of(response), response.status_code
+    kind = "exceed_context_size_error" if "n_ctx" in error else error["type"]
+    fields = {"code": status, "type": LLAMACPP_TYPES.get(status, kind)}
+    return _with_body(response, {"error": error | fields})
 
 
 def as_ollama(response: JSONResponse) -> JSONResponse:

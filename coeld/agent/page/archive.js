@@ -23,9 +23,10 @@ const readMessage = record({ role: oneOf("user", "assistant"), content: text }, 
   images: listOf(checked((url) => url.startsWith("data:image/"))), files: listOf(record({ name: text, text })),
   reasoning: text, model: text, error: text, notice: text, previous: text,
   tokens: number, speed: number, forgotten: number, omitted: number, cut: oneOf(true, false), repeats: oneOf(true, false),
+  budgetReached: oneOf(true, false),
 });
 const readChat = record({ title: text, at: number, messages: listOf(readMessage) },
-  { id: text, model: text, system: text, temperature: number, kl_budget: number, reasoning: oneOf("on", "off") });
+  { id: text, model: text, system: text, temperature: number, kl_budget: number, reasoning_budget_tokens: number, reasoning: oneOf("on", "off") });
 
 export function exportChats() {
   const json = JSON.stringify({ format: FORMAT, version: VERSION, chats: chats.all() }, null, 1);

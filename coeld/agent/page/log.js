@@ -116,12 +116,13 @@ function update(node, message, last, busy, again) {
   ]).filter(Boolean));
 }
 
-function told({ tokens, speed, forgotten, omitted, cut, repeats, notice }, unformatted) {
+function told({ tokens, speed, forgotten, omitted, cut, repeats, budgetReached, notice }, unformatted) {
   const parts = [];
   if (tokens) parts.push(`${tokens} tokens${notice ? " after the interruption" : ""}`);
   if (speed) parts.push(`${speed.toFixed(1)} a second`);
   if (forgotten) parts.push(`without the oldest ${forgotten} messages: the context is full`);
   if (omitted) parts.push(`without ${omitted} of the images, which this model was not shown`);
+  if (budgetReached) parts.push("reasoning ended at its budget");
   if (cut) parts.push(repeats ? "ended because it only repeats itself" : "cut off before its end");
   if (unformatted) parts.push("too long or too complex to format");
   return parts.join(", ");

@@ -1,21 +1,24 @@
-// A chat's settings: system prompt, temperature, kl_budget and reasoning. Empty means the default.
+// A chat's settings: system prompt, temperature, kl_budget, reasoning and its budget. Empty means the default.
 
 import { byId } from "./dom.js";
 
-const INPUTS = { system: byId("system-text"), temperature: byId("temperature"), kl_budget: byId("kl-budget"), reasoning: byId("reasoning") };
-const EFFORTS = { on: "medium", off: "none" };
+const INPUTS = {
+  system: byId("system-text"), temperature: byId("temperature"), kl_budget: byId("kl-budget"),
+  reasoning: byId("reasoning"), reasoning_budget_tokens: byId("reasoning-budget"),
+};
+const THINK = { on: true, off: false };
 let shown = null;
 
 const hasSwitch = () => Boolean(byId("model").selectedOptions[0]?.hasAttribute("data-reasoning"));
 
-export const requestFields = ({ temperature, kl_budget, reasoning }) =>
-  ({ temperature, kl_budget, reasoning_effort: hasSwitch() ? EFFORTS[reasoning] : undefined });
+export const requestFields = ({ temperature, kl_budget, reasoning, reasoning_budget_tokens }) =>
+  ({ temperature, kl_budget, reasoning_budget_tokens, think: hasSwitch() ? THINK[reasoning] : undefined });
 
 export function showSettings(chat) {
   if (chat !== shown) for (const [name, input] of Object.entries(INPUTS)) input.value = chat[name] ?? "";
   shown = chat;
   INPUTS.reasoning.hidden = !hasSwitch();
-  const numbers = ["temperature", "kl_budget"].map((name) => chat[name] != null && `${name} ${chat[name]}`);
+  const numbers = ["temperature", "kl_budget", "reasoning_budget_tokens"].map((name) => chat[name] != null && `${name} ${chat[name]}`);
   byId("system-preview").textContent = [...numbers, chat.system].filter(Boolean).join(" · ");
 }
 

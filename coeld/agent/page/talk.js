@@ -100,6 +100,7 @@ function take(chunk, reply, earlierMessages) {
     reply.tokens = chunk.usage.completion_tokens;
     reply.speed = chunk.usage.x_coeld.decode_tokens_per_s;
     reply.repeats = chunk.usage.x_coeld.repeats || undefined;
+    reply.budgetReached = chunk.usage.x_coeld.reasoning_budget_reached;
     reply.omitted = chunk.usage.x_coeld.omitted_attachments;
     reply.forgotten += Math.min(earlierMessages, chunk.usage.x_coeld.dropped_messages);
   }

@@ -22,7 +22,7 @@ from coeld.engine.answer import OutputSink
 from coeld.engine.conversations.misses import MissLog, common_prefix
 from coeld.engine.conversations.recall import Recall
 from coeld.engine.request import FinishReason, Request
-from coeld.engine.text.chat_template import spelling_of
+from coeld.engine.text.chat_template import prints_date, spelling_of
 from coeld.engine.text.history import Messages
 from coeld.engine.text.prompts import next_prompt, shared_prefixes
 from coeld.engine.text.tokenizer import Context, ModelText
@@ -120,7 +120,7 @@ class TurnTracker:
             turn.digest = history[-1]
             for superseded in [each for each in self._answered if each.digest in history]:
                 self._answered.remove(superseded)
-            if ask.date_s is not None and "strftime_now" in self._text.written:
+            if ask.date_s is not None and prints_date(self._text.written):
                 self.recall.keep_date(turn.digest, ask.date_s)
             if self._has_state:
                 request.shared_prefixes = shared_prefixes(self._text, ask)

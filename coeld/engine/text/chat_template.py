@@ -2,7 +2,8 @@
 
 Templates are written by models' authors for transformers, which hands arguments over as objects;
 some want them as text. Each is probed once for what it prints; what it would drop or reject is
-rewritten first (coeld.engine.text.history).
+rewritten first (coeld.engine.text.history). Probes cannot foresee every order of messages, so each
+conversation is also tried with marks in place of its texts, and simplified until all are printed.
 """
 
 import hashlib
@@ -11,7 +12,7 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from itertools import chain, product, takewhile
+from itertools import chain, count, product
 from typing import Any, Final, NamedTuple
 
 from jinja2 import Template
@@ -19,12 +20,12 @@ from msgspec.structs import replace
 
 from coeld.engine.text import history
 from coeld.engine.text.descriptions import with_descriptions
-from coeld.engine.text.efforts import effort_variables
+from coeld.engine.text.efforts import budget_of, effort_variables
 from coeld.engine.text.history import Messages
 from coeld.engine.text.schemas import COMBINATORS, Schema, inlined, mapped
 from coeld.engine.text.tokenizer import BREAK, ModelText
 from coeld.errors import BadRequest
-from coeld.store.capabilities import THINKING
+from coeld.store.capabilities import THINKING, can_think
 from coeld.store.chat_template import LACKS_TEMPLATE, LACKS_TOKENIZER, TEMPLATE_ERRORS, strftime_now
 from coeld.wire.images import marks_in, split
 from coeld.wire.requests import Call, GenerationRequest, Message, Tool
@@ -50,7 +51,12 @@ KEEP_HISTORY: Final = {
 cache has them. A request's own values take precedence."""
 PROBE: Final = "coeld_probe"
 PREAMBLE: Final = "coeld_preamble"
+MARK: Final = re.compile(rf"{PROBE}_\d+_")
+DATE_STRING_FORMAT: Final = "%d %b %Y"
+"""Llama 3.1 and 3.3 print the variable date_string, or else a day in 2024."""
 BARE_TOOL: Final = Tool(name="f")
+
+Rewrite = Callable[[Messages], Messages]
 
 
 class Support(NamedTuple):
@@ -64,9 +70,8 @@ class Support(NamedTuple):
     """Calls are printed in the place of an assistant's text, and change nothing around it."""
     parallel_calls: bool
     reasoning_with_preamble: bool
-    preamble: bool
     earlier_preamble: bool
-    """A preamble is still printed when its turn is over."""
+    """A preamble, the text before a call, is still printed when its turn is over."""
     preamble_in_place: bool
     """The preamble is not moved behind the results of its calls, as Gemma's template does."""
     without_user: bool
@@ -80,39 +85,113 @@ class Support(NamedTuple):
 
 def rendered(text: ModelText, ask: GenerationRequest) -> str:
     """Return the prompt. Only the template's own text becomes control tokens. Raises BadRequest."""
-    if text.template is None:
+    if (template := text.template) is None:
         cause = LACKS_TEMPLATE if text.manifest.tokenizer else LACKS_TOKENIZER
         raise BadRequest(f"{text.manifest.name} {cause}", "messages")
     try:
         ask = text.escaper.escaped(with_descriptions(ask))
     except RecursionError:
         raise BadRequest("A schema or argument is nested too deeply. Flatten it.") from None
-    support, messages = _support(text.template), ask.messages or ()
-    tools, documents, instructions = ask.tools, _documents(ask), []
-    if tools and not text.knows_tools:
-        listed = (json.dumps(_tool(one), ensure_ascii=False) for one in tools)
-        instructions.append(TOOLS % "\n".join(listed))
-    if documents and not support.documents:
-        instructions.append(DOCUMENTS % "\n\n".join(map(_document_text, documents)))
-    if instructions:
-        messages = tuple(history.with_instructions(messages, "\n\n".join(instructions)))
-    effort = effort_variables(text.written, ask) if ask.effort else {}
-    offset_s = ask.relayed.utc_offset_s if ask.relayed else None
-    date = partial(strftime_now, now_s=ask.date_s, offset_s=offset_s)
-    variables = {"strftime_now": date, **KEEP_HISTORY}
-    variables |= effort | ask.template | text.special_tokens
-    variables["documents"] = documents or None
+    messages, variables = _inputs(text, template, ask)
+    tools, marks = ask.tools, ask.images
     try:
-        if text.knows_tools and (keywords := support.unprinted_keywords):
+        if text.knows_tools and (keywords := _support(template).unprinted_keywords):
             tools = tuple(replace(t, parameters=inlined(t.parameters, keywords)) for t in tools)
-        adapted = _adapted(messages, support, text)
-        render = partial(_render, text.template, adapted, tools, variables)
-        marks = ask.images
+        rewrite, _ = _best_rewrite(text, template, messages, variables, bool(tools))
+        adapted = rewrite(messages)
+        render = partial(_render, template, adapted, tools, variables)
         shown = _with_image_parts(render, adapted, marks, text.images.placeholder) if marks else ""
         prompt = shown or render()
     except TEMPLATE_ERRORS as exc:
         raise BadRequest(f"the chat template refuses these messages: {exc}", "messages") from exc
-    return text.without_implied_spaces(prompt) + _forced_opening(text, ask)
+    opening = _forced_opening(text, ask) if ask.add_generation_prompt else ""
+    return text.without_implied_spaces(prompt) + opening
+
+
+def prints_date(written: str) -> bool:
+    return "strftime_now" in written or "date_string" in written
+
+
+def _inputs(
+    text: ModelText, template: Template, ask: GenerationRequest
+) -> tuple[Messages, dict[str, Any]]:
+    """Return the messages, with what the template has no place for, and its variables."""
+    messages: Messages = ask.messages or ()
+    documents, instructions = _documents(ask), []
+    if ask.tools and not text.knows_tools:
+        listed = (json.dumps(_tool(one), ensure_ascii=False) for one in ask.tools)
+        instructions.append(TOOLS % "\n".join(listed))
+    if documents and not _support(template).documents:
+        instructions.append(DOCUMENTS % "\n\n".join(map(_document_text, documents)))
+    if instructions:
+        messages = history.with_instructions(messages, "\n\n".join(instructions))
+    offset_s = ask.relayed.utc_offset_s if ask.relayed else None
+    date = partial(strftime_now, now_s=ask.date_s, offset_s=offset_s)
+    return messages, {
+        "strftime_now": date,
+        "date_string": date(DATE_STRING_FORMAT),
+        **KEEP_HISTORY,
+        **effort_variables(text.written, ask),
+        **ask.template,
+        **text.special_tokens,
+        "documents": documents or None,
+        "add_generation_prompt": ask.add_generation_prompt,
+    }
+
+
+def _best_rewrite(
+    text: ModelText,
+    template: Template,
+    messages: Messages,
+    variables: Mapping[str, Any],
+    has_tools: bool,
+) -> tuple[Rewrite, bool]:
+    """Return the mildest rewrite after which the template prints the most, and whether it omits
+    anything. The text before a call is not worth the loss of the template's format for calls."""
+    marked, needed, preambles = _marked(messages)
+    tools, found = [BARE_TOOL] if has_tools else [], []
+    for rewrite in _rewrites(text, _support(template)):
+        with suppress(*TEMPLATE_ERRORS):
+            printed = {*MARK.findall(_render(template, rewrite(marked), tools, variables))}
+            found.append((len(needed - printed), rewrite, not printed >= needed | preambles))
+            if printed >= needed:
+                break
+    mildest = 0, next(_rewrites(text, _support(template))), False
+    return min(found, key=lambda one: one[0], default=mildest)[1:]
+
+
+def _rewrites(text: ModelText, support: Support) -> Iterator[Rewrite]:
+    """Yield ways to rewrite a conversation, from the mildest to the plainest."""
+    adapted = partial(_adapted, support=support, text=text)
+    yield adapted
+    yield lambda messages: adapted(history.regular(messages))
+    yield lambda messages: history.as_text(messages, text.dialect)
+    yield lambda messages: history.as_text(history.system_as_user(messages), text.dialect)
+
+
+def _marked(messages: Messages) -> tuple[Messages, set[str], set[str]]:
+    """Replace each text and each call's name by a mark. Returns these messages, the marks of
+    all but the texts before calls, and the marks of those."""
+    numbers, needed, preambles = count(), set[str](), set[str]()
+
+    def mark(value: str, among: set[str]) -> str:
+        if not value.strip():
+            return value
+        among.add(found := f"{PROBE}_{next(numbers)}_")
+        return found
+
+    def marked(one: Message) -> Message:
+        content = mark(one.content, preambles if one.calls else needed)
+        calls = tuple(replace(call, name=mark(call.name, needed)) for call in one.calls)
+        return replace(
+            one,
+            content=content,
+            reasoning=one.reasoning and ".",
+            calls=calls,
+            spelling=one.spelling and (content, *(call.name for call in calls)),
+        )
+
+    return [*map(marked, messages)], needed, preambles
 
 
 def _forced_opening(text: ModelText, ask: GenerationRequest) -> str:
@@ -148,13 +227,14 @@ def unused_fields(text: ModelText, ask: GenerationRequest) -> Iterator[str]:
         return
     if any(name not in text.written for name in ask.template.keys() - {"documents"}):
         yield "chat_template_kwargs"
-    if ask.effort not in (None, "none") and not EFFORT_VARIABLE.search(text.written):
+    has_budget = can_think(text.written) and budget_of(text.written, ask) is not None
+    if ask.effort not in (None, "none") and not (
+        has_budget or EFFORT_VARIABLE.search(text.written)
+    ):
         yield "reasoning_effort"
-    support = _support(text.template)
-    if text.knows_tools and support.calls and not support.preamble:
-        rounds = takewhile(lambda one: not history.ends_tool_rounds(one), reversed(ask.messages))
-        if any(one.calls and one.content for one in rounds):
-            yield "messages[].content"
+    messages, variables = _inputs(text, text.template, ask)
+    if _best_rewrite(text, text.template, messages, variables, bool(ask.tools))[1]:
+        yield "messages[].content"
 
 
 def _with_image_parts(
@@ -218,7 +298,6 @@ def _render(
                 variables,
                 messages=[_message(one, text_arguments, marks) for one in messages],
                 tools=[_tool(one, text_defaults) for one in tools] or None,
-                add_generation_prompt=True,
             )
         except TEMPLATE_ERRORS as exc:
             errors.append(exc)
@@ -228,7 +307,7 @@ def _render(
 @lru_cache(maxsize=1)
 def _support(template: Template) -> Support:
     def printed(*messages: Message, tool: Tool = BARE_TOOL, **variables: Any) -> str:
-        variables |= {"bos_token": "", "eos_token": ""}
+        variables |= {"bos_token": "", "eos_token": "", "add_generation_prompt": True}
         try:
             return _render(template, messages, [tool], variables)
         except TEMPLATE_ERRORS:
@@ -257,7 +336,6 @@ def _support(template: Template) -> Support:
         parallel_calls=prints(user, replace(calling, calls=(call, probe)), done, done),
         reasoning_with_preamble=prints(user, replace(calling, content=".", reasoning="."), result),
         preamble_in_place=PREAMBLE not in announced.partition(PROBE)[2],
-        preamble=PREAMBLE in announced,
         earlier_preamble=prints(user, replace(calling, content=PROBE), done, answer, user),
         repeated_roles=bool(printed(user, user, answer, answer, user)),
         without_user=bool(printed(system)),

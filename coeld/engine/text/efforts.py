@@ -1,4 +1,4 @@
-"""Translates a request's reasoning effort into the variables of a chat template. Pure.
+"""Translates a request's reasoning effort into the variables of a chat template, or a budget. Pure.
 
 Families name their levels differently, and their templates refuse other names: gpt-oss has low,
 medium and high, Qwen3.8 low, medium and xhigh, and Qwen4 off, low, high and xhigh.
@@ -7,6 +7,7 @@ medium and high, Qwen3.8 low, medium and xhigh, and Qwen4 off, low, high and xhi
 import re
 from typing import Any, Final
 
+from coeld.store.capabilities import can_think
 from coeld.wire.requests import Effort, GenerationRequest
 
 OFF: Final = "off"
@@ -22,6 +23,8 @@ NEAREST: Final[dict[Effort, tuple[str, ...]]] = {
     "max": ("xhigh", "high"),
 }
 """Each effort becomes the first of these levels that the template has."""
+BUDGET_TOKENS: Final[dict[Effort | None, int]] = {"minimal": 128, "low": 512, "medium": 2048}
+"""These efforts limit the reasoning of a model whose template has no levels."""
 
 
 def levels_of(template: str) -> frozenset[str]:
@@ -39,3 +42,12 @@ def effort_variables(template: str, ask: GenerationRequest) -> dict[str, Any]:
         return {}  # the request's own variable wins, and a level would contradict it
     level = next((one for one in nearest if one in levels), nearest[-1])
     return {"enable_thinking": thinks, "thinking": thinks, "reasoning_effort": level}
+
+
+def budget_of(template: str, ask: GenerationRequest) -> int | None:
+    """Return for how many tokens the model may reason, or None if there is no limit."""
+    if (tokens := ask.reasoning_budget_tokens) is not None:
+        return tokens if tokens >= 0 else None
+    if ask.effort_is_named and can_think(template) and "reasoning_effort" not in template:
+        return BUDGET_TOKENS.get(ask.effort)
+    return None

@@ -36,10 +36,16 @@ def one_system_message(messages: Messages) -> Messages:
 
 def with_user_message(messages: Messages) -> Messages:
     """Add an empty user message after the system messages, if the client has sent or kept none."""
-    if any(one.role == "user" for one in messages):
-        return messages
+    return messages if any(one.role == "user" for one in messages) else user_first(messages)
+
+
+def user_first(messages: Messages) -> Messages:
+    """Add an empty user message after the system messages, unless the user speaks there."""
     leading = list(takewhile(lambda one: one.role == "system", messages))
-    return [*leading, Message(role="user", content=""), *messages[len(leading) :]]
+    rest = messages[len(leading) :]
+    if rest and rest[0].role == "user":
+        return messages
+    return [*leading, Message(role="user", content=""), *rest]
 
 
 def with_answers_to_results(messages: Messages) -> Messages:
@@ -132,6 +138,18 @@ def alternating(messages: Messages) -> Messages:
             message = replace(message, content=content, reasoning=reasoning, spelling=())
         found.append(message)
     return found
+
+
+def regular(messages: Messages) -> Messages:
+    """Give a conversation the form that templates are written for: at most one system message,
+    and then turns that alternate, from the user's on."""
+    return alternating(user_first(one_system_message(results_as_user(messages, only_orphans=True))))
+
+
+def as_text(messages: Messages, dialect: Dialect) -> Messages:
+    """Make a conversation regular, with calls and results as text."""
+    written = [replace(one, spelling=()) for one in calls_as_content(messages, dialect)]
+    return regular(results_as_user(written))
 
 
 def one_call_per_turn(messages: Messages) -> Messages:

@@ -64,6 +64,18 @@ class OutputParser:
         self._in_calls = self._skips = False
         self.abandoned = False
         """The calls are withheld, as if they were cut off."""
+        self.push("")  # the prompt may have begun the reasoning
+        self._has_whole_token = True
+
+    @property
+    def reasoning_end(self) -> str:
+        """The marker that would end the present reasoning; empty outside of reasoning."""
+        return self._source.reasoning_end
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the output so far ends neither within a character nor within a marker."""
+        return self._has_whole_token and not self._source.text
 
     @property
     def calls_text(self) -> str:
@@ -82,7 +94,7 @@ class OutputParser:
         """Add the text of a token, and return the pieces that are certain now."""
         text, self._skips = "" if self._skips else text, False
         self._source.text += text
-        self._source.latest = text
+        self._source.latest, self._has_whole_token = text, bool(text)
         self._in_calls = bool(next(self._steps, True))
         found = self._source.pieces
         self._source.pieces = []
@@ -111,6 +123,7 @@ class _Source:
         self.cut = False
         """The answer ended before the model had finished."""
         self.pieces: list[OutputPiece] = []
+        self.reasoning_end = ""
         self._spaces = ""
         """Spaces are held back, because they are dropped if another part follows."""
         self._fresh = False
@@ -136,6 +149,12 @@ class _Source:
         self.begin_part()
         yield
         self._spaces, self._fresh = interrupted
+
+    @contextmanager
+    def reasoning_until(self, end: str) -> Iterator[None]:
+        self.reasoning_end = end
+        yield
+        self.reasoning_end = ""
 
     def take(self, length: int) -> str:
         taken, self.text = self.text[:length], self.text[length:]
@@ -229,7 +248,8 @@ def _later_thought(source: _Source, begin: str, end: str) -> Steps:
     """Parse reasoning within the text, which keeps its spaces."""
     with source.aside():
         yield from _skip(source, LABELS[begin])
-        yield from _until_token(source, "reasoning", end)
+        with source.reasoning_until(end):
+            yield from _until_token(source, "reasoning", end)
         source.take(len(end))
 
 
@@ -246,7 +266,8 @@ def _reasoning(source: _Source, expected: Expected) -> Generator[None, None, boo
     if not expected.in_reasoning:
         source.begin_part()
     call = expected.call_in_reasoning
-    mark = yield from _until(source, "reasoning", [end, call] if call else [end])
+    with source.reasoning_until(end):
+        mark = yield from _until(source, "reasoning", [end, call] if call else [end])
     if not end.startswith(mark):
         source.text = mark + source.text
     source.begin_part()
@@ -285,7 +306,7 @@ def _harmony(source: _Source, expected: Expected) -> Steps:
     preamble for the user. What has no channel at all is a plain answer."""
     kind: Kind = "reasoning" if expected.in_reasoning else "text"
     addressed = yield from _peek(source, [RECIPIENT] if expected.tools else [])
-    while addressed or (yield from _until(source, kind, CHANNEL_ENDS)):
+    while addressed or (yield from _harmony_body(source, kind)):
         while MESSAGE not in source.text and not source.over:
             yield
         head, _, body = source.text.partition(MESSAGE)
@@ -297,3 +318,8 @@ def _harmony(source: _Source, expected: Expected) -> Steps:
         kind = "text" if visible and "to=" not in head else "reasoning"
         if kind == "text" and expected.form:  # markers inside structured output are data
             yield from _until(source, kind, ())
+
+
+def _harmony_body(source: _Source, kind: Kind) -> Generator[None, None, str]:
+    with source.reasoning_until(CHANNEL_ENDS[0] if kind == "reasoning" else ""):
+        return (yield from _until(source, kind, CHANNEL_ENDS))

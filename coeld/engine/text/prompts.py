@@ -30,6 +30,8 @@ PLACEHOLDER: Final = secrets.token_hex(16)
 """Marks a position in a rendered prompt."""
 FIM_ENDS: Final = ("<|fim_pad|>", "<fim_pad>", "<|file_sep|>", "<|repo_name|>")
 """These end the middle, as the model's end tokens do."""
+FILE_MARKS: Final = ("<|file_sep|>", "<|filename|>", "<filename>")
+"""These precede the name of a file: Qwen; Granite 4; Granite 3."""
 
 
 class Prompt(NamedTuple):
@@ -40,6 +42,9 @@ class Prompt(NamedTuple):
     """Holds the rendered conversation."""
     dropped_messages: int = 0
     images: PromptImages | None = None
+    dropped_files: int = 0
+    messages: tuple[Message, ...] | None = None
+    """These are left after truncation."""
 
 
 def prompt_for(
@@ -128,8 +133,9 @@ def _fresh(
 ) -> Prompt:
     messages = ask.messages
     if messages is None:
-        prompt = _fill_in_the_middle(text, ask) if ask.suffix else ask.prompt
-        return Prompt(text.prompt_tokens(prompt, context, "prompt"))
+        if ask.fills_middle:
+            return _fill_in_the_middle(text, ask, context, budget)
+        return Prompt(text.prompt_tokens(ask.prompt, context, "prompt"))
     whole = _starting_at(text, ask, files, context, 0)
     if not ask.truncate or len(whole.tokens) <= budget:
         return whole
@@ -161,7 +167,7 @@ def _starting_at(
     )
     source = prompt_of(text, replace(ask, messages=kept))
     tokens = text.encode(expanded(source, files) if files else source, context.counted)
-    return Prompt(tokens, source, len(messages) - len(kept))
+    return Prompt(tokens, source, len(messages) - len(kept), messages=kept)
 
 
 def _cut(
@@ -182,16 +188,32 @@ def _cut(
     return cuts[bisect_left(cuts[:-1], True, key=fits)]
 
 
-def _fill_in_the_middle(text: ModelText, ask: GenerationRequest) -> str:
+def _fill_in_the_middle(
+    text: ModelText, ask: GenerationRequest, context: Context, budget: int
+) -> Prompt:
+    """The last of the other files come first, as many as fit the budget."""
     marks = next((one for one in FIM_MARKS if len(text.ids_of(one)) == len(one)), None)
     if marks is None:
+        param = "suffix" if ask.files is None else "input_suffix"
         raise BadRequest(
-            f"suffix: {text.manifest.name} has no fill-in-the-middle tokens. Leave it out, or use "
-            "a model that has them, such as granite-4.0-350m.",
-            "suffix",
+            f"{param}: {text.manifest.name} has no fill-in-the-middle tokens. Ask for a plain "
+            "completion, or use a model that has them, such as granite-4.0-350m.",
+            param,
         )
     prefix, suffix = text.escaper.escaped((ask.prompt, ask.suffix))
-    return f"{marks[0]}{prefix}{marks[1]}{suffix}{marks[2]}"
+    file_mark = next((mark for mark in FILE_MARKS if text.ids_of([mark])), "\n\n")
+    head = f"{file_mark}current\n" if ask.files else ""
+    source = f"{head}{marks[0]}{prefix}{marks[1]}{suffix}{marks[2]}"
+    tokens, left = text.prompt_tokens(source, context, "prompt"), list(ask.files or ())
+    start = len(text.added_tokens(source))
+    while left:
+        file = text.escaper.escaped(left[-1])
+        more = text.tokens(f"{file_mark}{file.filename}\n{file.text}", budget)
+        if len(tokens) + len(more) > budget:
+            break
+        tokens[start:start] = more
+        left.pop()
+    return Prompt(tokens, dropped_files=len(left))
 
 
 def _cuts(messages: Sequence[Message], question: int, step_bytes: int) -> Iterator[int]:
@@ -233,7 +255,7 @@ def _continued(
 def _next_turn(text: ModelText, ask: GenerationRequest, earlier: str) -> str:
     """Return what follows the last token of the previous answer."""
     if ask.messages is None:
-        return ask.prompt if isinstance(ask.prompt, str) else text.decode(ask.prompt or ())
+        return str(ask.prompt)
     new = [one for one in ask.messages if one.role != "system" or one.content not in earlier]
     before = Message(role="user", content="."), Message(role="assistant", content=PLACEHOLDER)
     return _around_placeholder(text, replace(ask, messages=(*before, *system_as_user(new))))[1]

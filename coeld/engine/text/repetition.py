@@ -125,8 +125,9 @@ def requested_count(ask: GenerationRequest, decode: Callable[[Sequence[int]], st
     if ask.messages is not None:
         texts = [one.content for one in ask.messages if one.role == "user"][-QUESTIONS:]
     else:
-        prompt = ask.prompt or ""
-        texts = [prompt if isinstance(prompt, str) else decode(prompt[-EDGE_CHARS:])]
+        parts = [ask.prompt] if isinstance(ask.prompt, str) else (ask.prompt or ())[-EDGE_CHARS:]
+        tokens = [part for part in parts if isinstance(part, int)]
+        texts = [part for part in parts if isinstance(part, str)] + [decode(tokens)]
     edges = (edge for text in texts for edge in (text[:EDGE_CHARS], text[-EDGE_CHARS:]))
     counts = [count for edge in edges for count in _counts(edge)]
     schemas = [tool.parameters for tool in ask.tools]

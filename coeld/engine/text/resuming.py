@@ -52,9 +52,17 @@ def _marks(prompt: str, template: str) -> tuple[str, str] | None:
     """Return what opens and closes reasoning after `prompt`, with the template's line breaks."""
     if (thoughts := thoughts_after(prompt, "", template)) is None:
         return None
-    template = template.replace("\\n", "\n")
     opening = thoughts.begin + LABELS.get(thoughts.begin, "")
-    if opening and f"{opening}\n" in template:
+    if opening and f"{opening}\n" in _unescaped(template):
         opening += "\n"
-    closings = re.findall(rf"\n?{re.escape(thoughts.end)}\n*", template)
-    return opening, max(closings, key=len, default=thoughts.end)
+    return opening, closing_of(thoughts.end, template)
+
+
+def closing_of(end: str, template: str) -> str:
+    """Return the marker that ends reasoning, with the template's line breaks around it."""
+    closings = re.findall(rf"\n?{re.escape(end)}\n*", _unescaped(template))
+    return str(max(closings, key=len, default=end))
+
+
+def _unescaped(template: str) -> str:
+    return template.replace("\\n", "\n")

@@ -8,8 +8,10 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from llguidance import LLMatcher
+from msgspec.structs import replace
 
 from coeld.errors import BadRequest
+from coeld.wire.requests import Tool
 
 Schema = dict[str, Any]
 
@@ -222,3 +224,14 @@ def _close(schema: Schema, _path: str) -> Schema:
     if declared and all(str(name) in schema["properties"] for name in required):
         schema.setdefault("additionalProperties", False)
     return schema
+
+
+def enforceable_tool(tool: Tool, required: bool) -> Tool:
+    """Return the tool with a schema that a grammar can enforce. Raises BadRequest."""
+    schema = tool.parameters or {"type": "object", "properties": {}}
+    if resolved(schema, schema).get("type") != "object":
+        schema = schema | {"type": "object"}
+    if tool.strict or required:
+        subject = f"the schema of {tool.name!r}"
+        return replace(tool, parameters=enforceable(schema, tool.strict, "tools", subject))
+    return replace(tool, parameters=best_effort(schema))

@@ -167,6 +167,11 @@ class ModelText:
                 break
         return ids
 
+    def continuation(self, text: str) -> list[int]:
+        """Return the token ids of a text that follows a word, to which sentencepiece adds no
+        space."""
+        return _continuation(self.tokenizer, f"a{text}", 1, 1 + len(text)) or self.tokens(text)
+
     def without_implied_spaces(self, prompt: str) -> str:
         """Mistral's templates write a space after a control token, for a tokenizer.json that adds
         none. Sentencepiece, as GGUF files have it, adds its own there."""
@@ -176,15 +181,18 @@ class ModelText:
         return MISTRAL_SPACE.sub(r"\1", prompt) if after.startswith("\u2581") else prompt
 
     def prompt_tokens(
-        self, prompt: str | Sequence[int] | None, context: Context, param: str
+        self, prompt: str | Sequence[int | str] | None, context: Context, param: str
     ) -> list[int]:
-        """Tokenize a plain text, or check the tokens that were given. Raises BadRequest,
-        ContextTooLong."""
-        if isinstance(prompt, str):
-            tokens = self.encode(prompt, context.counted)
-        else:
-            tokens = list(prompt or ())
-            self.check(tokens, param)
+        """Tokenize the texts of a plain prompt, and check the tokens that were given. Raises
+        BadRequest, ContextTooLong."""
+        parts = [prompt] if isinstance(prompt, str) else prompt or ()
+        tokens = self.added_tokens(parts[0]) if parts and isinstance(parts[0], str) else []
+        for part in parts:
+            if isinstance(part, int):
+                tokens.append(part)
+            elif len(tokens) <= context.counted:
+                tokens += self.tokens(part, context.counted)
+        self.check(tokens, param)
         if not tokens:
             raise BadRequest(f"{_subject(param)} is empty: there is nothing to read.", param)
         context.room(tokens, None, param)
@@ -236,7 +244,8 @@ class ModelText:
 
     def _logprob(self, likely: Likely) -> dict[str, Any]:
         data = token_bytes(self.tokenizer, likely.token, self._letter)
-        return {"token": data.decode(errors="replace"), "logprob": likely.logprob, "bytes": [*data]}
+        spelled = {"token": data.decode(errors="replace"), "bytes": [*data]}
+        return spelled | {"logprob": likely.logprob, "id": likely.token}
 
     @property
     def special_tokens(self) -> dict[str, str]:

@@ -63,6 +63,12 @@ def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> N
         action=argparse.BooleanOptionalAction,
         help="turn reasoning on or off; default: the model's",
     )
+    parser.add_argument(
+        "--reasoning-budget",
+        type=int,
+        metavar="N",
+        help="the most tokens to reason before the answer; -1 sets no limit",
+    )
     parser.add_argument("--seed", type=int, metavar="N", help="random seed, for repeatable answers")
     parser.add_argument(
         "--kl-budget",
@@ -81,10 +87,9 @@ def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> N
 
 
 def sampling(arguments: argparse.Namespace) -> dict[str, Any]:
-    names = ("model", "max_tokens", "temperature", "seed")
+    names = ("model", "max_tokens", "temperature", "seed", "think")
     chosen = {name: getattr(arguments, name) for name in names}
-    if arguments.think is not None:
-        chosen["reasoning_effort"] = "medium" if arguments.think else "none"
+    chosen["reasoning_budget_tokens"] = arguments.reasoning_budget
     if arguments.kl_budget is not None:
         chosen["x_coeld"] = {"kl_budget": arguments.kl_budget}
     return {name: value for name, value in chosen.items() if value is not None}
@@ -93,6 +98,8 @@ def sampling(arguments: argparse.Namespace) -> dict[str, Any]:
 def run(arguments: argparse.Namespace) -> None:
     if arguments.raw and arguments.think is not None:
         arguments.wrong("--think and --no-think need the chat template, which --raw leaves out")
+    if arguments.raw and arguments.reasoning_budget is not None:
+        arguments.wrong("--reasoning-budget needs the chat template, which --raw leaves out")
     if arguments.raw and arguments.image:
         arguments.wrong("--image needs the chat template, which --raw leaves out")
     images = [*map(_image_part, arguments.image)]
@@ -194,6 +201,8 @@ def show(
         _print_reasoning(thoughts.flush())
         if pieces:
             print(answer.flush(), flush=True)
+    if usage.get("x_coeld", {}).get("reasoning_budget_reached"):
+        print("coeld: the reasoning was ended at its budget.", file=sys.stderr)
     if usage.get("x_coeld", {}).get("repeats"):
         print("coeld: the answer only repeats itself, and was ended.", file=sys.stderr)
     elif reason == "length" and usage.get("completion_tokens") != max_tokens:
@@ -205,8 +214,8 @@ def show(
         )
     if reason == "length" and thinking:
         print(
-            "coeld: the model was still thinking, so there is no answer. Allow more tokens, or "
-            "turn thinking off with --no-think.",
+            "coeld: the model was still thinking, so there is no answer. Allow more tokens, set "
+            "--reasoning-budget, or turn thinking off with --no-think.",
             file=sys.stderr,
         )
     if usage and (stats or sys.stderr.isatty()):

@@ -28,10 +28,12 @@ COMMAND: Final = re.compile(r"/[a-z]+|/(clear|help|load|save|set|show) .*")
 that begin with a slash may be questions about a path."""
 SET_SYSTEM: Final = re.compile(r"/set system(\s.*)?", re.DOTALL)
 SET_TEMPERATURE: Final = re.compile(r"/set (?:parameter )?temperature\b(.*)")
+SET_BUDGET: Final = re.compile(r"/think\s+(-1|[0-9]{1,7})")
 HELP: Final = """\
 /clear   begin a new conversation
 /model   list the models; /model NAME: continue with that one
 /think   let the model reason before it answers; /nothink: answer at once
+         /think N: reason for at most N tokens (-1: no limit)
 /set     /set system TEXT: change the system prompt; /set temperature T
 /exit    end (also: exit, quit, Ctrl-D)
 Ctrl-C   stop the answer
@@ -61,6 +63,10 @@ def chat(arguments: argparse.Namespace) -> None:
         elif word in ("/think", "/nothink"):
             arguments.think = word == "/think"
             print(f"Thinking is {'on' if arguments.think else 'off'}.", file=sys.stderr)
+        elif found := SET_BUDGET.fullmatch(word):
+            arguments.think, arguments.reasoning_budget = True, int(found[1])
+            limit = "without a limit" if found[1] == "-1" else f"for at most {found[1]} tokens"
+            print(f"Thinking is on, {limit}.", file=sys.stderr)
         elif word in ("/help", "/?"):
             print(HELP, file=sys.stderr)
         elif word.partition(" ")[0] == "/model":

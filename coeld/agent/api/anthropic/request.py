@@ -5,7 +5,6 @@ from functools import reduce
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
-from msgspec.structs import replace
 
 from coeld.agent.api.anthropic.context_edits import Edit, edited
 from coeld.agent.api.openai import request as openai
@@ -189,7 +188,9 @@ def parse(raw: bytes) -> openai.ParsedBody:
         ignored.append("output_config.effort")
     asked = openai.parse("chat", shared | _chat_fields(body), ignored)
     edits = body.context_management.get("edits", ())
-    asks = (reduce(edited, edits, replace(ask, effort=_effort(body))) for ask in asked.asks)
+    is_named = body.thinking.type != "disabled" and body.output_config.effort is not None
+    asked = asked.amended(effort=_effort(body), effort_is_named=is_named)
+    asks = (reduce(edited, edits, ask) for ask in asked.asks)
     return asked._replace(asks=tuple(asks)).overriding(
         system=fields.get("system") in ("", []),
         stop=fields.get("stop_sequences") is not None,
@@ -209,6 +210,9 @@ def _tag_hosted_blocks(messages: Any) -> None:
 def _chat_fields(body: MessagesBody) -> dict[str, Any]:
     choice, output = body.tool_choice, body.output_config.format or body.output_format
     messages = [*_messages(body)]
+    budget = body.thinking.budget_tokens and round(
+        min(max(body.thinking.budget_tokens, -1), 1 << 24)
+    )
     prefilled = bool(messages) and messages[-1]["role"] == body.messages[-1].role == "assistant"
     return {
         "messages": messages,
@@ -218,6 +222,7 @@ def _chat_fields(body: MessagesBody) -> dict[str, Any]:
         "tool_choice": {"name": choice.name} if choice.type == "tool" else choice.type,
         "parallel_tool_calls": False if choice.disable_parallel_tool_use else None,
         "json_schema": output.schema if output else None,
+        "thinking": {"budget_tokens": None if body.thinking.type == "disabled" else budget},
     }
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Any, ClassVar, Final, Literal, TypeVar
 
-from msgspec import Struct, structs
+from msgspec import Struct
 
 from coeld.agent.api.exchange import Exchange, json_line
 from coeld.agent.api.failures import as_ollama, failure
@@ -138,8 +138,7 @@ class Ollama(Exchange):
             self._amend(penalty_window=REPEAT_LAST_N)
 
     def _amend(self, **fields: Any) -> None:
-        asks = tuple(structs.replace(ask, **fields) for ask in self.parsed.asks)
-        self.parsed = self.parsed._replace(asks=asks)
+        self.parsed = self.parsed.amended(**fields)
 
     def take(self, piece: AnswerEvent) -> bytes:
         if not (self.parsed.stream and isinstance(piece, TextDelta)):

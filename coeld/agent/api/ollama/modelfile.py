@@ -8,7 +8,7 @@ from msgspec import Struct
 from coeld.agent.api.openai.nulls import Fields
 from coeld.agent.api.openai.request import json_object, typed
 from coeld.errors import BadRequest
-from coeld.wire.defaults import PARAMETERS, Defaults
+from coeld.wire.defaults import OWN_PARAMETERS, PARAMETERS, Defaults
 
 NO_UPLOADS: Final = (
     "Model files and LoRA adapters cannot be uploaded. Merge an adapter into its base model, "
@@ -69,7 +69,7 @@ def modelfile_text(model: str, defaults: Defaults) -> str:
         lines.append(f"SYSTEM {_quoted(defaults.system)}")
     for name, value in _parameters(defaults):
         line = f"PARAMETER {name} {_quoted(str(value))}"
-        lines.append(f"# {line}" if name in ("kl_budget", "think", "schema_descriptions") else line)
+        lines.append(f"# {line}" if name in OWN_PARAMETERS else line)
     lines += [f"MESSAGE {one.role} {_quoted(one.content)}" for one in defaults.messages]
     return "\n".join(lines) + "\n"
 

@@ -28,7 +28,7 @@ FINGERPRINT: Final = f"build-{__version__}"
 class Completions(Exchange):
     """Gives the answers to one request to /v1/chat/completions or /v1/completions, in turn."""
 
-    def __init__(self, kind: Kind, body: bytes) -> None:
+    def __init__(self, kind: Kind, body: bytes | dict[str, Any]) -> None:
         self.parsed = parse(kind, body)
 
     def begin(self, ident: str, now_s: float, model: str) -> None:
@@ -41,6 +41,7 @@ class Completions(Exchange):
         self._choices: list[dict[str, Any]] = []
         self._text_chars = self._prompt_tokens = 0
         self._role_sent = False
+        self._wants_logprobs = self.parsed.asks[0].logprobs is not None
 
     def take(self, piece: AnswerEvent) -> bytes:
         return b"".join(map(event, self.chunks(piece)))
@@ -71,7 +72,7 @@ class Completions(Exchange):
             if self.parsed.return_progress and piece.cached_tokens is not None:
                 progress = prompt_progress(piece, self._prompt_tokens)
                 chunks.append(self._chunk({}, None) | {"prompt_progress": progress})
-        elif isinstance(piece, TextDelta) and piece.logprobs:
+        elif isinstance(piece, TextDelta) and (piece.logprobs or self._wants_logprobs):
             chunks.append(self._chunk({"content": piece.text}, None, piece.logprobs))
         elif delta := self._delta(piece):
             chunks.append(self._chunk(delta, None))
@@ -105,7 +106,7 @@ class Completions(Exchange):
         return {}
 
     def _chunk(
-        self, delta: dict[str, Any], reason: str | None, probs: tuple[Logprob, ...] = ()
+        self, delta: dict[str, Any], reason: str | None, probs: tuple[Logprob, ...] | None = None
     ) -> dict[str, Any]:
         content = (
             {"text": delta.get("content", "")} if self.parsed.kind == "text" else {"delta": delta}
@@ -118,7 +119,7 @@ class Completions(Exchange):
         texts = [piece for piece in self._pieces if isinstance(piece, TextDelta)]
         text = "".join(piece.text for piece in texts)
         self._text_chars = 0
-        probs = self._logprobs(tuple(one for piece in texts for one in piece.logprobs))
+        probs = self._logprobs(tuple(one for piece in texts for one in piece.logprobs) or None)
         content = {"text": text} if self.parsed.kind == "text" else {"message": self._message(text)}
         reason = self._reason(done)
         return {"index": len(self._done), **content, "logprobs": probs, "finish_reason": reason}
@@ -148,8 +149,8 @@ class Completions(Exchange):
         called = done.finish_reason == "tool_calls"
         return "function_call" if called and self.parsed.functions else done.finish_reason
 
-    def _logprobs(self, probs: tuple[Logprob, ...]) -> dict[str, Any] | None:
-        if not probs:
+    def _logprobs(self, probs: tuple[Logprob, ...] | None) -> dict[str, Any] | None:
+        if probs is None:
             return None
         if self.parsed.kind == "chat":
             return {"content": [logprob_json(one) for one in probs], "refusal": None}
@@ -227,11 +228,12 @@ def usage(answers: list[Done], prompts: int = 1) -> dict[str, Any]:
 def omissions(*answers: Done) -> dict[str, Any]:
     """Return what was left out of the prompt or the output; every protocol reports it in
     `x_coeld`."""
-    optional = "pruning", "omitted_attachments", "ignored_fields"
+    optional = "pruning", "omitted_attachments", "ignored_fields", "dropped_files"
+    flags = "repeats", "reasoning_budget_reached"
     return {
         "dropped_messages": max(done.dropped_messages for done in answers),
         "incomplete_call": any(done.incomplete_call for done in answers),
-        **({"repeats": True} if any(done.repeats for done in answers) else {}),
+        **{name: True for name in flags if any(getattr(done, name) for done in answers)},
         **{name: value for name in optional if (value := getattr(answers[-1], name))},
     }
 

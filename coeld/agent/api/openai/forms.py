@@ -10,10 +10,13 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta, Struct
 
 from coeld.agent.api.openai.nulls import Fields, Schema
+from coeld.agent.api.openai.unsupported import BUDGET_FIELDS
 from coeld.errors import BadRequest
 from coeld.wire.requests import Effort, OutputFormat, Tool
 
 NAME_CHARS: Final = r"\A[\w.:/-]{1,128}\Z"
+Budget = Annotated[int, Meta(ge=-1, le=1 << 24)]
+"""Limits the tokens of reasoning; -1 sets no limit."""
 ToolName = Annotated[str, Meta(pattern=NAME_CHARS)]
 
 
@@ -102,6 +105,9 @@ class ReasoningOptions(Struct, frozen=True):
     effort: Effort | None = None
     enabled: bool | None = None
     type: str | None = None
+    max_tokens: Budget | None = None
+    budget_tokens: Budget | None = None
+    """OpenRouter and Anthropic have these names for the budget."""
 
 
 class ToolFields(Struct, kw_only=True):
@@ -118,6 +124,9 @@ class ToolFields(Struct, kw_only=True):
     thinking: ReasoningOptions | bool = ReasoningOptions()
     think: Effort | bool | None = None
     enable_thinking: bool | None = None
+    reasoning_budget_tokens: Budget | None = None
+    thinking_budget_tokens: Budget | None = None
+    thinking_token_budget: Budget | None = None
 
     def unused(self) -> list[str]:
         """Return the fields that have no effect: `tools` and `functions` each have their own."""
@@ -190,18 +199,21 @@ def tools_of(params: ToolFields) -> dict[str, Any]:
         )
         for one in functions
     )
+    effort = _effort(params)
     return {
         "tools": tuple(tools),
         "allowed_tools": None if names is None else tuple(sorted(names)),
         "tool_choice": "none" if names == set() else choice,
         "parallel_calls": _parallel(params),
-        "effort": _effort(params),
+        "effort": ("medium" if effort else "none") if isinstance(effort, bool) else effort,
+        "effort_is_named": isinstance(effort, str) and effort != "none",
+        "reasoning_budget_tokens": _budget(params),
         "template": params.chat_template_kwargs,
     }
 
 
-def _effort(params: ToolFields) -> Effort | None:
-    """Return the reasoning effort, from the first of its fields that is given."""
+def _effort(params: ToolFields) -> Effort | bool | None:
+    """Return the reasoning effort or the switch, from the first of its fields that is given."""
     named: Effort | None = "none" if params.reasoning_effort == "off" else params.reasoning_effort
     given = [named, params.think, params.enable_thinking]
     for one in params.reasoning, params.thinking:
@@ -209,8 +221,14 @@ def _effort(params: ToolFields) -> Effort | None:
             given.append(one)
         else:
             given += [one.effort, one.enabled, one.type != "disabled" if one.type else None]
-    found = next((one for one in given if one is not None), None)
-    return ("medium" if found else "none") if isinstance(found, bool) else found
+    return next((one for one in given if one is not None), None)
+
+
+def _budget(params: ToolFields) -> int | None:
+    given: list[int | None] = [getattr(params, name) for name in BUDGET_FIELDS]
+    for one in params.reasoning, params.thinking:
+        given += [] if isinstance(one, bool) else [one.max_tokens, one.budget_tokens]
+    return next((tokens for tokens in given if tokens is not None), None)
 
 
 def _parallel(params: ToolFields) -> bool | None:

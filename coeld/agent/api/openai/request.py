@@ -16,12 +16,14 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct, field
+from msgspec.structs import replace
 
-from coeld.agent.api.openai.forms import FormatFields, ToolFields, form_of, tools_of
+from coeld.agent.api.openai.forms import Budget, FormatFields, ToolFields, form_of, tools_of
 from coeld.agent.api.openai.ignored import report, undeclared
+from coeld.agent.api.openai.logit_bias import LogitBias, biases_of
 from coeld.agent.api.openai.messages import ChatMessage, conversation
 from coeld.agent.api.openai.nulls import Fields, present, without_nulls
-from coeld.agent.api.openai.unsupported import EVERYWHERE, NEUTRAL, REMEDIES
+from coeld.agent.api.openai.unsupported import BUDGET_FIELDS, EVERYWHERE, NEUTRAL, REMEDIES
 from coeld.errors import BadRequest
 from coeld.wire.defaults import Defaults
 from coeld.wire.images import marks_in
@@ -54,6 +56,7 @@ UNSET: Final = ("max_tokens", "max_completion_tokens", "n_predict", "top_k", "se
 OVERRIDES: Final = {
     **dict.fromkeys(("max_tokens", "max_completion_tokens", "n_predict"), "num_predict"),
     **{name: name for name in ("top_k", "seed", "stop", "repeat_last_n")},
+    **dict.fromkeys(("continue_final_message", "add_generation_prompt"), "continue_final_message"),
 }
 """Maps fields to the alias defaults that they override, even with a value such as -1 or []."""
 REASONING_VARIABLES: Final = frozenset(("enable_thinking", "thinking", "reasoning_effort"))
@@ -61,13 +64,13 @@ FORMAT_FIELDS: Final = frozenset(FormatFields.__struct_fields__)
 TOOL_FIELDS: Final = frozenset(ToolFields.__struct_fields__)
 AS_THEY_ARE: Final = (
     *("temperature", "top_p", "top_k", "min_p", "frequency_penalty", "presence_penalty"),
-    *("logit_bias", "cache_prompt", "ignore_eos", "stop_token_ids"),
+    *("cache_prompt", "ignore_eos", "stop_token_ids"),
     *("temperature_last", "skip_special_tokens"),
 )
 """The engine knows these fields by the same name."""
 SHARED: Final = frozenset((
     *AS_THEY_ARE, *EVERYWHERE, "repetition_penalty", "repeat_penalty", "repeat_last_n", "seed",
-    "stop", "echo", "chat_template_kwargs", "x_coeld",
+    "stop", "echo", "logit_bias", "chat_template_kwargs", "x_coeld", *BUDGET_FIELDS,
 ))  # fmt: skip
 """The other protocols accept, or refuse, these fields under the same name."""
 REPEAT_LAST_N: Final = 64
@@ -95,6 +98,7 @@ class Ours(Struct, frozen=True):
     truncate_ahead: bool = False
     strict: bool = False
     alias_defaults: bool = True
+    reasoning_budget_tokens: Budget | None = None
 
 
 class OpenAiBody(FormatFields, kw_only=True):
@@ -118,7 +122,7 @@ class OpenAiBody(FormatFields, kw_only=True):
     repeat_last_n: Annotated[int, Meta(ge=-1, le=1 << 24)] | None = None
     frequency_penalty: Penalty | None = None
     presence_penalty: Penalty | None = None
-    logit_bias: dict[int, Annotated[float, Meta(ge=-100, le=100)]] = field(default_factory=dict)
+    logit_bias: LogitBias = field(default_factory=dict)
     seed: Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)] | None = None
     stop: Stop | Annotated[list[Stop], Meta(max_length=STOPS_MAX)] = field(default_factory=list)
     stop_token_ids: Annotated[tuple[int, ...], Meta(max_length=STOPS_MAX)] = ()
@@ -169,6 +173,10 @@ class ParsedBody(NamedTuple):
     overrides: frozenset[str] = frozenset()
     """These defaults of an alias do not apply. `asks` cannot tell "off" from "absent"."""
 
+    def amended(self, **fields: Any) -> "ParsedBody":
+        """Return a copy in which all `asks` have these fields."""
+        return self._replace(asks=tuple(replace(ask, **fields) for ask in self.asks))
+
     def overriding(self, **given: bool) -> "ParsedBody":
         """Return a copy that also overrides the defaults for which `given` is true."""
         return self._replace(overrides=self.overrides.union(filter(given.get, given)))
@@ -182,7 +190,7 @@ def parse(kind: Kind, body: bytes | dict[str, Any], ignored: Iterable[str] = ())
     for name in UNSET:
         if value.get(name) == -1:
             del value[name]
-    _refuse_unsupported(value, NEUTRAL[kind])
+    refuse_unsupported(value, NEUTRAL[kind])
     params = typed(value, ChatBody) if kind == "chat" else typed(value, CompletionBody)
     options = params.stream_options
     if options and not params.stream:
@@ -201,12 +209,16 @@ def parse(kind: Kind, body: bytes | dict[str, Any], ignored: Iterable[str] = ())
             tools = typed(tool_fields, ToolFields)
             sources[0] |= tools_of(tools)
             ignored += [*undeclared(tool_fields, tools), *tools.unused()]
+        if (budget := params.x_coeld.reasoning_budget_tokens) is not None:
+            sources[0]["reasoning_budget_tokens"] = budget
     reported = report(ignored)
     form = form_of(params, loads) if value.keys() & FORMAT_FIELDS else None
     if params.n * len(sources) > ANSWERS_MAX:
         raise BadRequest(f"n: at most {ANSWERS_MAX} answers in all.", "n")
+    common = biases_of(params.logit_bias)
+    common |= {"form": form, "ignored_fields": reported}
     asks = tuple(
-        GenerationRequest(**source, **_sampling(params, i), form=form, ignored_fields=reported)
+        GenerationRequest(**source, **_sampling(params, i), **common)
         for source in sources
         for i in range(params.n)
     )
@@ -236,7 +248,7 @@ def shared(fields: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if name in SHARED}
 
 
-def _refuse_unsupported(value: dict[str, Any], neutral: dict[str, tuple[Any, ...]]) -> None:
+def refuse_unsupported(value: dict[str, Any], neutral: dict[str, tuple[Any, ...]]) -> None:
     for name, harmless in neutral.items():
         found = value.get(name)
         if found is None or any(found == one and type(found) is type(one) for one in harmless):
@@ -262,6 +274,7 @@ def _without_effect(params: ChatBody | CompletionBody, given: dict[str, Any]) ->
         yield from (f"messages[].{name}" for turn in params.messages for name in turn.unused())
     else:
         unused["x_coeld.schema_descriptions"] = params.x_coeld.schema_descriptions
+        unused["x_coeld.reasoning_budget_tokens"] = params.x_coeld.reasoning_budget_tokens
         if params.echo and params.logprobs is not None:
             unused["x_coeld.kl_budget"] = params.x_coeld.kl_budget
     yield from (name for name, is_unused in unused.items() if is_unused)
@@ -275,7 +288,7 @@ def _max_tokens(params: OpenAiBody) -> int | None:
 def _chat(params: ChatBody) -> dict[str, Any]:
     if not params.continue_final_message:
         given = {"add_generation_prompt": params.add_generation_prompt}
-        _refuse_unsupported(given, {"add_generation_prompt": (True,)})
+        refuse_unsupported(given, {"add_generation_prompt": (True,)})
     documents = ({"text": one} if isinstance(one, str) else one for one in params.documents)
     truncate = params.x_coeld.truncate_ahead or params.truncate
     messages, images = conversation(params.messages, loads)

@@ -85,14 +85,14 @@ class ResponseBuilder(Exchange):
         self._item: dict[str, Any] | None = None
         """This item, the last of the output, is still growing."""
         self._logprobs: list[dict[str, Any]] = []
-        """They arrive ahead of the text of their tokens."""
+        """These have arrived without text."""
 
     def take(self, piece: AnswerEvent) -> bytes:
         if isinstance(piece, TextDelta):
             self._logprobs += map(logprob_json, piece.logprobs)
         match piece:
             case Admitted(sampling=sampling):
-                self._response |= sampling
+                self._response |= {k: v for k, v in sampling.items() if k in self._echoed}
                 return self.alive()
             case Reasoning(text=text) if text:
                 self._append_text("reasoning", text)

@@ -26,7 +26,6 @@ EVERYWHERE: Final[dict[str, tuple[Any, ...]]] = {
     "n_probs": OFF,
     "samplers": EMPTY,
     "tfs_z": ONE,
-    "thinking_budget_tokens": (-1,),
     "top_a": OFF,
     "top_n_sigma": (*OFF, -1, -1.0),
     "typical_p": ONE,
@@ -41,20 +40,26 @@ EVERYWHERE: Final[dict[str, tuple[Any, ...]]] = {
     "prompt_embeds": (),
     "prompt_logprobs": (),
     "structural_tag": (),
-    "thinking_token_budget": (-1,),
     "truncate_prompt_tokens": (),
     "use_beam_search": (False,),
 }
+BUDGET_FIELDS: Final = (
+    "reasoning_budget_tokens",
+    "thinking_budget_tokens",
+    "thinking_token_budget",
+)
+"""llama.cpp (the first two) and vLLM limit reasoning with these. Only a chat has reasoning."""
 NEUTRAL: Final = {
     "chat": EVERYWHERE | {"echo": (False,), "suffix": EMPTY, "add_special_tokens": (False,)},
-    "text": EVERYWHERE | {"add_special_tokens": (True,)},
+    "text": EVERYWHERE | {"add_special_tokens": (True,)} | dict.fromkeys(BUDGET_FIELDS, (-1,)),
 }
 """Maps each kind of request to its fields and their harmless values."""
 REMEDIES: Final = {
     "echo": "Only /v1/completions has it.",
     "prompt_logprobs": "Use echo and logprobs on /v1/completions.",
-    "n_probs": "Use logprobs.",
+    "n_probs": "Use logprobs, or /completion.",
+    **dict.fromkeys(BUDGET_FIELDS, "Only a chat has a reasoning budget."),
     "mirostat": "Sample with temperature and min_p or top_p instead.",
-    "samplers": "temperature_last selects llama.cpp's usual order.",
+    "samplers": "temperature_last selects llama.cpp's usual order, and /completion takes samplers.",
     "lora": "Merge the LoRA adapter into its base model, and add the result with coeld model add.",
 }

@@ -20,6 +20,7 @@ from coeld.agent.api import rerank, texts
 from coeld.agent.api.answering import Answering, body_of
 from coeld.agent.api.anthropic.answer import Messages
 from coeld.agent.api.failures import failure, for_path, plain
+from coeld.agent.api.llamacpp.routes import NativeApi
 from coeld.agent.api.monitoring import metrics
 from coeld.agent.api.ollama import chat as ollama
 from coeld.agent.api.ollama import models as ollama_models
@@ -85,6 +86,7 @@ class HttpApi:
         self._started_s = int(time.time())
         self._answering = Answering(models, queue)
         text_api = texts.Texts(models, queue, self._answering)
+        llamacpp = NativeApi(models, queue, self._answering, lambda: bool(keys.lockout))
         app = Starlette(
             routes=[
                 *page.routes(origins, member_urls),
@@ -99,6 +101,7 @@ class HttpApi:
                 self._answering.at("/api/generate", ollama.OllamaGenerate),
                 *ollama_models.Discovery(models, self._answering.names).routes,
                 *Management(models, installer, self._answering, status).routes,
+                *llamacpp.routes,
                 *text_api.routes,
                 *rerank.routes(models, queue, self._answering),
                 Route("/status", self._status),

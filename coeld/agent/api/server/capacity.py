@@ -24,7 +24,7 @@ REQUEST_BYTES: Final = 64_000
 """A waiting request takes up to this much memory, beside its body."""
 BODIES_BYTES_MAX: Final = 32 << 20
 """This limits the first FREE_BYTES of all bodies together. The body budget covers the rest."""
-ALWAYS_SERVED: Final = ("/healthz", "/status", "/metrics")
+ALWAYS_SERVED: Final = ("/health", "/v1/health", "/healthz", "/status", "/metrics")
 
 
 @cache

@@ -37,8 +37,8 @@ WRONG_KEY_S: Final = 1.0
 """The answer to a wrong key is delayed this long."""
 PREFLIGHT_S: Final = 600
 """A browser may cache the answer to a preflight this long."""
-OPEN: Final = re.compile(r"/|/page/.*|/healthz")
-"""These hold no secret: the page, which asks people for the key, and the health check."""
+OPEN: Final = re.compile(r"/|/page/.*|/healthz|(/v1)?/health")
+"""These hold no secret: the page, which asks people for the key, and the health checks."""
 APP_ORIGINS: Final = ("app://", "tauri://", "vscode-webview://", "vscode-file://")
 """Installed desktop apps have these origins; a website cannot."""
 DISCOVERY: Final = frozenset(("GET /api/version", "GET /api/tags", "POST /api/show"))

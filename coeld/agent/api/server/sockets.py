@@ -41,7 +41,7 @@ PATH_BYTES_MAX: Final = 107
 MODE: Final = 0o660
 FIRST_INHERITED_FD: Final = 3
 """systemd calls this SD_LISTEN_FDS_START."""
-V1_ROUTES: Final = ("chat", "completions", "embeddings", "messages", "models", "responses")
+V1_ROUTES: Final = ("chat", "embeddings", "messages", "models", "responses")
 """These routes are below /v1."""
 NO_WEBSOCKETS: Final = "coeld serves no WebSockets. Send the request over plain HTTP."
 UNACCEPTED_MAX: Final = 4096

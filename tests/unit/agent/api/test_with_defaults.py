@@ -13,6 +13,7 @@ from coeld.agent.api.openai.answer import Completions
 from coeld.agent.api.openai.responses import Conversations, Responses
 from coeld.errors import BadRequest
 from coeld.wire.defaults import NO_DEFAULTS, PARAMETERS
+from tests.harness.protocols import exchange_of
 
 QUESTION = {"role": "user", "content": "Why?"}
 VALUES = {
@@ -31,7 +32,10 @@ VALUES = {
     "kl_budget": (0.03, 0),
     "think": (False, "high"),
     "schema_descriptions": (False, True),
+    "reasoning_budget_tokens": (64, -1),
 }
+OLLAMAS = [name for name in PARAMETERS if name != "continue_final_message"]
+"""Ollama's routes always continue a final assistant message."""
 
 
 def parsed(*earlier, defaults=NO_DEFAULTS, truncate=None, think=None, **options):
@@ -41,7 +45,7 @@ def parsed(*earlier, defaults=NO_DEFAULTS, truncate=None, think=None, **options)
     return next(with_defaults(OllamaChat(json.dumps(body).encode()).parsed, defaults))
 
 
-@pytest.mark.parametrize("name", PARAMETERS)
+@pytest.mark.parametrize("name", OLLAMAS)
 def test_a_default_fills_in_only_what_the_request_leaves_out(name):
     default, own = ({name: value} for value in VALUES[name])
     defaults = NO_DEFAULTS.updated(default)
@@ -50,7 +54,7 @@ def test_a_default_fills_in_only_what_the_request_leaves_out(name):
 
 
 def test_defaults_and_options_combine_as_in_one_request():
-    for one, other in permutations(PARAMETERS, 2):
+    for one, other in permutations(OLLAMAS, 2):
         default, own = {one: VALUES[one][0]}, {other: VALUES[other][1]}
         combined = parsed(**own, defaults=NO_DEFAULTS.updated(default))
         assert combined == parsed(**default, **own), (one, other)
@@ -116,3 +120,15 @@ def test_think_is_read_as_the_command_line_spells_it():
     assert efforts == ["none", "medium", "low"]
     with pytest.raises(BadRequest, match="one of false, true"):
         NO_DEFAULTS.updated({"think": "never"})
+
+
+@pytest.mark.parametrize(
+    ("fields", "continues"),
+    [({}, True), ({"continue_final_message": False}, False), ({"json_schema": {}}, False)],
+)
+def test_an_alias_can_have_a_final_assistant_message_continued(fields, continues) -> None:
+    messages = [{"role": "user", "content": "Count."}, {"role": "assistant", "content": "1, 2"}]
+    parsed = exchange_of("chat", {"messages": messages} | fields).parsed
+    alias = NO_DEFAULTS.updated({"continue_final_message": "true"})
+    assert next(with_defaults(parsed, alias)).continue_final == continues
+    assert not next(with_defaults(parsed, NO_DEFAULTS)).continue_final

@@ -212,7 +212,7 @@ def test_a_template_is_told_the_end_token_and_that_there_are_no_tools(tiny, tiny
     ("template", "said"),
     [
         ("{{ raise_exception('no system') }}", "no system"),
-        ("{{ 1 / (messages | length - 1) }}", "division"),
+        ("{{ 1 / (messages | length * 0) }}", "division"),
         ("{% for i in range(200000) %}{% endfor %}", "[Rr]ange"),
         ("{{ (messages[0].content | list).pop(7) }}", "pop"),
     ],

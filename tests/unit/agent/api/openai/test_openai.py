@@ -158,7 +158,7 @@ def test_sampling_has_the_names_of_several_servers() -> None:
         (chat(repeat_penalty=0), "repeat_penalty"),
         (chat(frequency_penalty=-2.1), "frequency_penalty"),
         (chat(logit_bias={"5": 101}), "logit_bias"),
-        (chat(logit_bias={"five": 1}), "logit_bias"),
+        (chat(logit_bias={"five": True}), "logit_bias"),
         (chat(top_logprobs=21), "top_logprobs"),
         (chat(seed=1.5), "seed"),
         (chat(seed=2**63), "seed"),
@@ -211,7 +211,7 @@ def test_what_would_change_the_answer_and_is_not_supported_is_refused(
     assert caught.value.param == name
     for value in neutral:
         with_it = parse(kind, json.dumps(plain | {name: value}).encode())
-        assert with_it == parse(kind, json.dumps(plain).encode())
+        assert with_it.asks == parse(kind, json.dumps(plain).encode()).asks
 
 
 @pytest.mark.parametrize("prompt", [None, "", 5, [], ["a", ""], [1, "a"], [[]], {"text": "x"}])

@@ -1,0 +1,1 @@
+"""Serves the native API of llama.cpp's server, as forms of the common request."""

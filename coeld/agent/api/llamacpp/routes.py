@@ -1,0 +1,85 @@
+"""Serves llama.cpp's /health, /props, /completion, /infill and /apply-template."""
+
+from collections.abc import Callable
+from typing import Any
+
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from coeld.agent.api.answering import Answering, RequestContext, for_model
+from coeld.agent.api.exchange import Exchange
+from coeld.agent.api.failures import as_llamacpp, failure
+from coeld.agent.api.llamacpp.answer import NativeCompletion
+from coeld.agent.api.llamacpp.props import Props
+from coeld.agent.api.llamacpp.request import parse_completion, parse_infill
+from coeld.agent.api.openai.answer import Completions
+from coeld.agent.api.openai.request import json_object, parse
+from coeld.agent.models import Models
+from coeld.agent.request_queue import RequestQueue
+from coeld.errors import Starting
+
+
+class NativeApi:
+    def __init__(
+        self,
+        models: Models,
+        queue: RequestQueue,
+        answering: Answering,
+        is_locked_out: Callable[[], bool],
+    ) -> None:
+        self._models, self._queue, self._is_locked_out = models, queue, is_locked_out
+        self._props = Props(models)
+        self.routes = [
+            Route("/health", self._health),
+            Route("/v1/health", self._health),
+            Route("/props", self._describe),
+            answering.at("/completion", _completion),
+            answering.at("/completions", _either_completion),
+            answering.at("/infill", _infill),
+            answering.post("/apply-template", self._apply_template, images=True),
+        ]
+
+    async def _health(self, _: Request) -> Response:
+        """Anyone may ask, so the answer gives no reason."""
+        if self._models.is_ready and not self._is_locked_out():
+            return JSONResponse({"status": "ok"})
+        return as_llamacpp(failure(Starting("Loading model")))
+
+    async def _describe(self, request: Request) -> Response:
+        return JSONResponse(await self._props.of(request.query_params.get("model")))
+
+    async def _apply_template(self, body: bytes, context: RequestContext) -> Response:
+        """As in llama.cpp, a final assistant message is continued unless the request says how the
+        prompt ends."""
+        fields = json_object(body)
+        opens: Any = fields.get("add_generation_prompt")
+        messages = fields.get("messages")
+        last = messages[-1] if isinstance(messages, list) and messages else None
+        is_prefilled = isinstance(last, dict) and last.get("role") == "assistant"
+        if is_prefilled and opens is None and fields.get("continue_final_message") is None:
+            fields["continue_final_message"] = True
+        if opens is False:
+            del fields["add_generation_prompt"]
+        asked = parse("chat", fields).amended(add_generation_prompt=opens is not False)
+        asked = asked.overriding(continue_final_message=opens is False)
+        model = await self._models.find_chat(asked.model)
+        ask = for_model(asked, model, self._models, context)[0]
+        async with self._queue.using(model.name) as client:
+            return JSONResponse({"prompt": await client.prompt_text(ask)})
+
+
+def _completion(body: bytes) -> Exchange:
+    return NativeCompletion(*parse_completion(json_object(body)))
+
+
+def _infill(body: bytes) -> Exchange:
+    return NativeCompletion(*parse_infill(json_object(body)))
+
+
+def _either_completion(body: bytes) -> Exchange:
+    """OpenAI's clients also come to /completions, if their base URL lacks /v1."""
+    fields = json_object(body)
+    if "n_predict" not in fields and fields.keys() & {"model", "max_tokens"}:
+        return Completions("text", fields)
+    return NativeCompletion(*parse_completion(fields))
