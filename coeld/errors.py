@@ -179,6 +179,9 @@ class Diverged(Interrupted):
     """The ranks of a group have computed different results. `node` is a rank that the majority
     contradicts, or None if there is no majority."""
 
+    is_flushed = False
+    """This device has led that group, and has flushed its KV cache."""
+
 
 class Overflowed(Interrupted):
     """The rank or stage in `node`, or with None this device, has computed NaN or infinity. The

@@ -132,6 +132,8 @@ class Engine:
                 )
             case SetHealth(finding):
                 self._health.merge(finding)
+                for model in self._models() if self._health.is_return(finding) else ():
+                    model.kv.returns.note(finding.node, finding.at_s)
             case SetPaths(paths, mb_per_s):
                 self._paths.mb_per_s = mb_per_s
                 self._use_paths(paths)

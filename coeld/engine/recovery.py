@@ -35,6 +35,7 @@ from coeld.errors import (
     RowsMissing,
     WrongResult,
 )
+from coeld.ids import NodeId
 
 ATTEMPTS_MIN: Final = 4
 """However short the patience, it can take this many attempts to find the device that has failed."""
@@ -61,18 +62,19 @@ class Recovery:
 
     def avoid_culprit(self, error: PeerError, active: Sequence[Request]) -> None:
         if isinstance(error, Diverged):
-            self.discard_pages(active)
+            if not error.is_flushed:
+                self.discard_pages(active, error.node)
             if not self._router.exclude(error):
                 for request in active:
                     request.stalls.divergences += 1
         elif not isinstance(error, Overflowed):
             self._router.failed(error)
 
-    def discard_pages(self, affected: Sequence[Request]) -> None:
+    def discard_pages(self, affected: Sequence[Request], culprit: NodeId | None = None) -> None:
         """Flush the KV cache, unless only a test is affected. The next opening flushes the other
         stages too."""
         if not all(request.is_test for request in affected):
-            self._kv.flush()
+            self._kv.flush(culprit)
 
     def find_nan(self, error: Overflowed, active: Sequence[Request]) -> Request | None:
         """Try the standby of a stage that has returned NaN. If that has not helped, return the

@@ -162,6 +162,11 @@ class HealthTable:
         """Such a finding lasts until this device has passed a test."""
         return row.node == self.me and row.condition is Condition.WRONG
 
+    def is_return(self, change: Finding) -> bool:
+        """Return whether a device has stopped calling itself wrong with this change."""
+        has_ended = change.condition is Condition.WRONG and not change.why
+        return has_ended and change.is_own == (change.node == self.me)
+
     @property
     def is_accused(self) -> bool:
         """Return whether another member gossips that this device has computed a wrong result."""

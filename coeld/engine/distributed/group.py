@@ -127,7 +127,7 @@ class GroupStage:
                 self._ping()
                 raise
             if error := self._disagreement() or self._wrong_logits(batch, hidden, logits):
-                self._discard(batch)
+                self._discard(batch, error)
                 raise error
         self._rank.seal()
         self._account(batch, usage, time.monotonic() - started_s)
@@ -200,13 +200,14 @@ class GroupStage:
                 return Diverged(f"device {node} has computed NaN or infinity", node)
         return None
 
-    def _discard(self, batch: Batch) -> None:
+    def _discard(self, batch: Batch, error: Diverged) -> None:
         """Have all ranks drop the keys and values that may be wrong. The test of an excluded
         device has written none that another request could find."""
         local = self._local
         is_excluded = local.me in local.peers.health.having(Condition.WRONG, Condition.CRASHED)
         if not (is_excluded and all(each.keys[0] & PRIVATE for each in batch.segments)):
-            local.kv.flush()
+            local.kv.flush(error.node)
+            error.is_flushed = True
             self._post(frames.Flush(local.kv.epoch))
             self._ping()
 

@@ -135,6 +135,7 @@ class CopyStore:
             prefix.page, page.prefix = page, prefix
             page.creator = -1  # from now on nobody may shorten it
             page.sealed |= shards
+            prefix.written_s = max(prefix.written_s, page.written_s)
             self.drop(prefix, page.sealed)
 
     def touch(self, path: Iterable[Prefix], used_s: float) -> None:
@@ -160,7 +161,7 @@ class CopyStore:
     def add(self, prefix: Prefix, copy: Copy) -> None:
         with self.lock:
             if copy.shards & ~prefix.held:
-                self._by_age = []
+                self._by_age, prefix.written_s = [], time.monotonic()
                 self._set(prefix, (*prefix.copies, copy))
 
     def drop(self, prefix: Prefix, shards: ShardSet) -> None:
@@ -232,9 +233,9 @@ class CopyStore:
             if prefix.private and prefix.used_s <= before_s:
                 self.discard(prefix, prefix.format.all_shards)
 
-    def clear(self) -> None:
-        """Free all copies, and unseal all pages."""
-        for prefix in list(self._prefixes.values()):
+    def clear(self, since_s: float = -math.inf) -> None:
+        """Free the copies and unseal the pages that were written since then."""
+        for prefix in [each for each in self._prefixes.values() if each.written_s >= since_s]:
             self.discard(prefix, prefix.format.all_shards)
             if prefix.page is not None:
                 prefix.page.unseal()

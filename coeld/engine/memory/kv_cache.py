@@ -32,6 +32,7 @@ import numpy as np
 
 from coeld.engine.batch import PRIVATE
 from coeld.engine.memory.copies import COPY_HANDICAP_S, CopyStore, Disk
+from coeld.engine.memory.epochs import Returns, detach
 from coeld.engine.memory.page import BlockTable, Copy, Page, Prefix, can_map
 from coeld.engine.memory.page_format import (
     OS_PAGE,
@@ -43,6 +44,7 @@ from coeld.engine.memory.page_format import (
     page_mask,
 )
 from coeld.errors import CacheFull
+from coeld.ids import NodeId
 from coeld.sizing.context import PAGE_TOKENS as PAGE_TOKENS
 from coeld.sizing.facts import buffer_bytes
 from coeld.store.manifest import Manifest
@@ -81,6 +83,7 @@ class KVCache:
         so the first is a leaf."""
         self._lock = threading.RLock()
         self.copies = CopyStore(self._lock)
+        self.returns = Returns()
         self.epoch = 0
         """Counts the flushes of the swarm's caches. Only devices in one epoch exchange copies."""
         self.is_copied = False
@@ -272,21 +275,26 @@ class KVCache:
                     self._remove_unused(page)
             self.copies.expire(time.monotonic() - ORPHAN_S)
 
-    def flush(self) -> None:
-        """Nothing that is cached now will be found again: neither here, nor on any device that
-        learns of the new epoch."""
-        self.advance(self.epoch + 1)
+    def flush(self, culprit: NodeId | None = None) -> None:
+        """Nothing that `culprit`, or by default any device, may have got wrong will be found again:
+        neither here, nor on any device that learns of the new epoch."""
+        self.advance(self.returns.next_epoch(self.epoch, culprit))
 
     def advance(self, epoch: int) -> None:
-        """Forget all pages and copies if this epoch is newer."""
+        """Forget pages and copies if this epoch is newer; see coeld.engine.memory.epochs."""
         with self._lock:
             if epoch > self.epoch:
-                self._roots.clear()
-                self.copies.clear()
+                since_s = self.returns.take_cutoff_s(self.epoch, epoch)
+                if since_s == -math.inf:
+                    self._roots.clear()
+                kept = detach(self._roots.values(), self._tables, since_s)
+                self.copies.clear(since_s)
                 if self.disk is not None:
                     self.disk.advance(epoch)
                 self.epoch = epoch
-                self.trim(self.limit_bytes)
+                for page in [*self._unpinned]:
+                    if page not in kept:
+                        self._remove_unused(page)
 
     def pinned_bytes(self, guests_only: bool = False) -> int:
         with self._lock:
@@ -437,6 +445,7 @@ class KVCache:
 
     def _populate(self, page: Page, wanted: int) -> None:
         """Touch the memory now, so that `bytes` is what the system sees. Raises CacheFull."""
+        page.written_s = time.monotonic()
         while new := wanted & ~page.resident:
             self._reserve(new.bit_count() * OS_PAGE)
             if wanted & ~page.resident != new:  # a part of this very page was evicted

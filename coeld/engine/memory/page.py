@@ -61,6 +61,8 @@ class Prefix:
     index: int
     private: bool
     used_s: float = -math.inf
+    written_s: float = -math.inf
+    """Its newest copy has arrived at this time, or its page was last written before a seal."""
     page: "Page | None" = None
     copies: tuple[Copy, ...] = ()
     copied: ShardSet = 0
@@ -106,6 +108,7 @@ class Page:
         self.for_kernels = self.memory.ctypes.data, order.offsets.ctypes.data
         """This is a Page of layers.h."""
         self.resident = 0
+        self.written_s = -math.inf
         self.prefix: Prefix | None = None
         self.sealed: ShardSet = 0
         """These shards are final, and may be copied under the name `prefix`."""

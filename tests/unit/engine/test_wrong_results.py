@@ -1,16 +1,20 @@
 """A device that miscomputes leads to the right answer or to an error, never to other text."""
 
 import itertools
+import time
+from random import Random
 
 import numpy as np
 import pytest
 
 from coeld.engine.bench.self_test import self_test
+from coeld.engine.memory import epochs
 from coeld.engine.sampler import Sampler, Sampling
 from coeld.errors import NanOnOneDevice, WrongResult
 from coeld.wire.health import Condition
 from lab.engines.layouts import Span
-from lab.engines.span_devices import LAYERS, LOTS, A, B, C, D, gathered, routed
+from lab.engines.span_devices import LAYERS, LOTS, A, B, C, D, gathered, random_tokens, routed
+from tests.unit.engine.distributed.test_copier import rested
 
 
 def corrupt(device, method: str, change, times: float = np.inf) -> None:
@@ -134,3 +138,26 @@ def test_a_self_test_uses_the_excluded_device_and_discards_nothing(device, misco
     tested.finish()
     assert outcomes == [not miscomputes]
     assert [each.model.kv.epoch for each in devices] == [0, 0, 0]
+
+
+@pytest.mark.parametrize("culprit", [C, D], ids=["a relapse", "another device"])
+@pytest.mark.parametrize("seed", range(2))
+def test_a_relapse_discards_only_the_pages_since_the_return(device, culprit, seed) -> None:
+    """The pages since the return are spoilt, so any that stayed would change the text."""
+    rng, devices = Random(seed), gathered([device(node) for node in (A, B, C, D)])
+    asked, prompt = devices[0], random_tokens(rng, rng.randint(200, 230))
+    expected = asked.answer(prompt=prompt)
+    asked.ask(1, prompt[:128], cache_prompt=True)
+    assert rested(*devices)
+    for each in devices:
+        each.model.kv.returns.note(C, time.monotonic() + epochs.RETURN_MARGIN_S)
+    for each in devices:
+        corrupt(each, "embed", np.negative, times=1)
+    request = asked.until(asked.submit(prompt=prompt, cache_prompt=True), 1)
+    request.cancelled.set()
+    assert request.listener.tokens != expected[:1]
+    corrupt(devices[2 if culprit == C else 3], "forward", np.negative, times=1)
+    asked.ask(1, [5])
+    again = asked.ask(prompt=prompt, cache_prompt=True)
+    assert again.listener.tokens == expected
+    assert again.stats.reused == (128 if culprit == C else 0)

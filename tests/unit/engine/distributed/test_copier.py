@@ -2,6 +2,7 @@
 stay those of one device."""
 
 import threading
+import time
 from random import Random
 
 import numpy as np
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from coeld.engine import native
 from coeld.engine.distributed.copier import Copier
 from coeld.engine.distributed.copy_session import CopyService
+from coeld.engine.memory.epochs import RETURN_MARGIN_S
 from coeld.engine.memory.kv_cache import PAGE_TOKENS
 from coeld.engine.request import Request
 from coeld.errors import Interrupted, PeerGone
@@ -349,3 +351,18 @@ def test_whatever_is_lost_or_evicted_while_copies_travel_the_logits_stay(
         asked.peers.health._rows.clear()
     assert rested(*devices)
     assert all(all_counted(each.model.kv) for each in devices)
+
+
+def test_a_partial_flush_keeps_the_earlier_pages_and_checkpoints(three, exact) -> None:
+    first = three[0].until(begin(three[0], PROMPT, 1), 1)
+    assert rested(*three)
+    for each in three:
+        each.model.kv.returns.note(C, time.monotonic() + RETURN_MARGIN_S)
+    longer = PROMPT + random_tokens(Random(1), 3 * PAGE_TOKENS)
+    three[0].until(begin(three[0], longer, 1), 1)
+    assert rested(*three)
+    three[0].model.kv.flush(C)
+    again = three[0].until(begin(three[0], longer, 4), 4)
+    assert 0 < again.stats.reused <= len(first.prompt)
+    assert exact(again)
+    assert all(all_counted(each.model.kv) for each in three)
