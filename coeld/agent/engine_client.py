@@ -27,7 +27,15 @@ from coeld.host.json_lines import LINE_BYTES_MAX, encode_line, read_message
 from coeld.host.sensors import UNKNOWN, Speeds
 from coeld.ids import NodeId
 from coeld.store.store import Store
-from coeld.swarm.events import CallFailed, DeviceTested, EngineStarted, EngineStopped, Event, Tick
+from coeld.swarm.events import (
+    CallFailed,
+    DeviceTested,
+    EngineStarted,
+    EngineStopped,
+    Event,
+    KvMemoryReported,
+    Tick,
+)
 from coeld.swarm.perception.watchdog import CHECK_S, Watchdog
 from coeld.wire.demand import SLOTS_MAX
 from coeld.wire.health import DISK_STALL_S, Condition, Finding, HealthTable, RelapseCause
@@ -323,6 +331,8 @@ class EngineClient:
                 self._stats_changed.set()
             case events.SelfTestEnded(passed):
                 self._emit(DeviceTested(passed))
+            case events.KvMemoryChanged(lacks_kv_memory):
+                self._emit(KvMemoryReported(lacks_kv_memory))
             case events.KernelsMeasured(kernels):
                 self._set_kernels(kernels)
             case events.PeerSilent(node):

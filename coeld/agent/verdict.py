@@ -146,6 +146,9 @@ def _impairments(status: DaemonStatus, now: float) -> Iterator[Verdict]:
     yield from _storage_faults(status)
     for fault, devices in device_faults(status):
         yield Verdict("degraded", fault.template.format(_names(devices)), fault.advice)
+    if short := [one for one in present(status) if one.lacks_kv_memory]:
+        summary = f"Memory is so short on {_names(short)} that only short prompts fit."
+        yield Verdict("degraded", summary, "End other programs there, or choose a smaller model.")
     if missing := _missing_members(status, now, "degraded"):
         yield missing
     yield from _bad_paths(status)

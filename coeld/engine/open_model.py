@@ -22,7 +22,7 @@ from coeld.engine.distributed.waits import WaitTuner
 from coeld.engine.distributed.worker import Worker
 from coeld.engine.drafter import Drafter
 from coeld.engine.memory import disk_cache
-from coeld.engine.memory.budget import context_of, is_survivor, share_memory
+from coeld.engine.memory.budget import context_of, is_survivor, lacks_kv_memory, share_memory
 from coeld.engine.memory.checkpoints import cache_for
 from coeld.engine.memory.spill import Spiller
 from coeld.engine.model.draft_head import HeadRunner
@@ -174,6 +174,11 @@ class OpenModel:
         tokens, protected = coverage
         token_s = self.scheduler.times.prefill_token_s
         return Protection(tokens, protected, (tokens - protected) * token_s if token_s else None)
+
+    @property
+    def lacks_kv_memory(self) -> bool:
+        setting_bytes = self._options.kv_cache_mb * 1_000_000 if self._options else 0
+        return lacks_kv_memory(self.kv, self.scheduler.kv_bits, self.context.tokens, setting_bytes)
 
     @property
     def spill_fault(self) -> SpillFault:

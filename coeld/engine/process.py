@@ -46,7 +46,14 @@ from coeld.wire.ipc.commands import (
     SetPaths,
     SlotCommand,
 )
-from coeld.wire.ipc.events import EngineReady, HealthChanged, KernelsMeasured, PeerSilent, Pong
+from coeld.wire.ipc.events import (
+    EngineReady,
+    HealthChanged,
+    KernelsMeasured,
+    KvMemoryChanged,
+    PeerSilent,
+    Pong,
+)
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.ipc.stats import EngineStats, PeerCalls, RequestCounts
 from coeld.wire.routes import ChosenPath
@@ -74,7 +81,7 @@ class Engine:
         memory is freed before it is needed."""
         self._changed.set()
         self._stopped = threading.Event()
-        self._trimmed_bytes = 0
+        self._trimmed_bytes, self._lacks_kv_memory = 0, False
         self._paths = Paths(lambda node: link.send(PeerSilent(node)))
         self._health = HealthTable(options.node, options.call_deadline_ms / 1000, time.monotonic)
         self._health.on_change = lambda finding: link.send(HealthChanged(finding))
@@ -191,6 +198,11 @@ class Engine:
         pinned_bytes = sum(model.kv.pinned_bytes() for model in self._models())
         for slot in self._slots:
             slot.maintain(pinned_bytes)
+        if (
+            lacks_kv_memory := any(model.lacks_kv_memory for model in self._models())
+        ) != self._lacks_kv_memory:
+            self._lacks_kv_memory = lacks_kv_memory
+            self._link.send(KvMemoryChanged(lacks_kv_memory))
         passes = self._passes()
         self._services.calibration.remeasure_if_due(
             lambda: self._busy() or self._passes() != passes

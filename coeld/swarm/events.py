@@ -115,6 +115,11 @@ class EngineStopped(Event, frozen=True):
     """This is None if it was told to stop."""
 
 
+class KvMemoryReported(Event, frozen=True):
+    lacks_kv_memory: bool
+    """`DeviceRecord.lacks_kv_memory` explains it."""
+
+
 class DeviceTested(Event, frozen=True):
     passed: bool | None
     """This is None if the test could not be run."""

@@ -24,6 +24,7 @@ from coeld.swarm.events import (
     EngineStopped,
     Event,
     KeyChanging,
+    KvMemoryReported,
     LinksMeasured,
     MessageReceived,
     ModelEvent,
@@ -339,12 +340,16 @@ class Node:
                 nodes = {node for swarm in swarms for node in swarm.records}
                 measured = with_links(me, links, nodes, LAN)
                 self.perception.advertise(measured, urgent=measured.probed != me.probed)
+            case KvMemoryReported(lacks_kv_memory):
+                self.perception.advertise(updated(me, lacks_kv_memory=lacks_kv_memory))
             case DeviceTested(passed) if self.health:
                 self._out += probation.tested(self.perception, self.health, passed, now)
             case EngineStopped(cause):
                 self.perception.relapses.is_testing = False
                 if cause:
                     self.perception.relapses.add(cause, now)
-                self.perception.advertise(updated(me, data_host="", data_port=0))
+                self.perception.advertise(
+                    updated(me, data_host="", data_port=0, lacks_kv_memory=False)
+                )
                 for slot in self.slots:
                     slot.close()

@@ -143,6 +143,7 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
         relapses=device.relapses.count,
         relapse_cause=device.relapses.cause,
         untested=device.relapses.untested,
+        lacks_kv_memory=device.lacks_kv_memory,
         requests_max=device.requests_max,
         cut_us=device.cut_us,
         sparing=device.sparing,

@@ -313,6 +313,8 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     requests_max: Counter = 0
     """`NodeConfig` explains these two."""
     relapse_record: RelapseRecord | None = None
+    lacks_kv_memory: bool = False
+    """Memory is so short that its KV cache has no room for an ordinary prompt. Only displayed."""
 
     @property
     def relapses(self) -> RelapseRecord:

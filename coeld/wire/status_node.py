@@ -57,6 +57,7 @@ class MemberStatus(Struct, kw_only=True):
     relapse_cause: str = ""
     untested: bool = False
     """These three are of its `RelapseRecord`."""
+    lacks_kv_memory: bool = False
     requests_max: int = 0
     celsius: int = 0
     kernel_mb_per_s: int

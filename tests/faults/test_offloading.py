@@ -139,6 +139,40 @@ def test_a_control_group_shrinks_below_the_model_and_grows_again(tmp_path, monke
         group.remove()
 
 
+TAKE_MEMORY = """
+import os, sys
+memory = os.memfd_create("taken")
+for _ in range(int(sys.argv[1])):
+    os.write(memory, bytes(10**6))
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="control groups need root")
+def test_a_sudden_cut_of_memory_is_named_and_outlived(tmp_path) -> None:
+    """The kernel may kill the engine before it has noticed."""
+    group = cgroups.Group(cgroups.lab_name(), cgroups.places())
+    group.limit(800 * 10**6)
+    device, (port,) = driver.Device(1, tmp_path), driver.free_ports(1)
+    device.configure(port, port, 0, threads=2)
+    device.prefix = "sh", "-c", 'echo 0 > "$0/cgroup.procs" && exec "$@"', str(group.memory)
+    try:
+        device.start()
+        settled([device])
+        expected = answer(device, tokens=8)[0]
+        taking = [*device.prefix, sys.executable, "-Sc", TAKE_MEMORY, "620"]
+        with subprocess.Popen(taking, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+            assert other.stdout.readline()
+            device.wait(lambda status: "only short prompts" in status["verdict"]["summary"])
+        device.wait(lambda status: status["verdict"]["state"] == "ready")
+        assert answer(device, tokens=8)[0] == expected
+    finally:
+        driver.stop([device])
+        group.remove()
+
+
 def shrink(group: cgroups.Group, device: driver.Device, limit_bytes: int) -> None:
     """Lower the limit, and wait until the engine has measured it. Low use alone does not show
     that: it also dips while experts move into the pool."""

@@ -42,6 +42,7 @@ from coeld.wire.routes import RouteTable
 
 PAGES_MIN: Final = 4
 """The KV cache may have this many pages, however little memory is available."""
+ORDINARY_TOKENS: Final = 2048
 GROWTH_PAGES: Final = 2 * BATCH_TOKENS_MAX // PAGE_TOKENS
 """A survivor keeps room for a conversation to grow by this much until it measures again."""
 
@@ -108,6 +109,13 @@ def _pages_bytes(kv: KVCache, path: Sequence[Prefix]) -> int:
     found += (count + GROWTH_PAGES - len(pages)) * share.kv.bit_count()
     state_pages = -(-fmt.window // PAGE_TOKENS) + GROWTH_PAGES if fmt.window else 1
     return OS_PAGE * (found + (STATES_PER_REQUEST + 1) * state_pages * share.state.bit_count())
+
+
+def lacks_kv_memory(kv: KVCache, kv_bits: int, context_tokens: int, setting_bytes: int) -> bool:
+    """Return whether a lack of memory, not the setting, leaves no room for an ordinary prompt."""
+    fmt, pages = kv.formats[kv_bits], min(context_tokens, ORDINARY_TOKENS) // PAGE_TOKENS
+    needed = pages * fmt.share(fmt.as_array(kv.computed_shards)).kv.bit_count() * OS_PAGE
+    return kv.limit_bytes < min(needed, setting_bytes or needed)
 
 
 def _least_bytes(fmt: PageFormat) -> int:

@@ -57,6 +57,11 @@ class SelfTestEnded(_Event, frozen=True, tag="self_test"):
     """This is None if the test could not be run."""
 
 
+class KvMemoryChanged(_Event, frozen=True, tag="kv_memory"):
+    lacks_kv_memory: bool
+    """Memory is so short that a KV cache has no room for an ordinary prompt."""
+
+
 class KernelsMeasured(_Event, frozen=True, tag="kernels"):
     kernels: Kernels
 
@@ -214,6 +219,7 @@ EngineEvent = (
     | Pong
     | Pausing
     | SelfTestEnded
+    | KvMemoryChanged
     | EngineStats
     | KernelsMeasured
     | PeerCallFailed

@@ -22,6 +22,10 @@ def seen(device: dict[str, Any], ago_s: int = 34 * 60) -> dict[str, Any]:
     return {"node": device["node"], "name": device["name"], "last_seen": int(NOW) - ago_s}
 
 
+def relapsed(cause: str) -> dict[str, Any]:
+    return {"relapses": 2, "relapse_cause": cause, "untested": True}
+
+
 def verdict_of(changes: dict[str, Any]) -> Verdict:
     """Judge garage's status in a healthy swarm of three, after setting these dotted keys."""
     status = copy.deepcopy(swarm(KITCHEN, ATTIC, GARAGE))
@@ -56,6 +60,26 @@ SITUATIONS = {
     "left after a removal": (ALONE | {"network.members": []}, "ready: tiny can answer on this", ""),
     "paused": ({"node.members": [KITCHEN | {"sparing": True}, ATTIC, GARAGE]}, "ready: ", ""),
     "suspected": ({"node.members": [KITCHEN | {"status": "suspect"}, ATTIC, GARAGE]}, "ready", ""),
+    "no memory for prompts": (
+        {"node.members": [KITCHEN | {"lacks_kv_memory": True}, ATTIC, GARAGE]},
+        "degraded: Memory is so short on kitchen that only short prompts fit.",
+        "",
+    ),
+    "keeps dying": (
+        {"node.members": [KITCHEN | relapsed("died"), ATTIC, GARAGE]},
+        "degraded: The engine of kitchen keeps dying.",
+        "",
+    ),
+    "a needed device keeps miscomputing": (
+        {"node.members": [KITCHEN, ATTIC | relapsed("wrong"), GARAGE]},
+        "unavailable: Wrong results keep being computed on attic.",
+        "",
+    ),
+    "has passed its test": (
+        {"node.members": [KITCHEN | relapsed("wrong") | {"untested": False}, ATTIC, GARAGE]},
+        "ready",
+        "",
+    ),
     "unloaded": ({"node.model": None, "engine.trouble": UNLOADED}, "ready: tiny is unloaded", ""),
     "only embeddings": (EMPTY | {"models": [ENCODER]}, "ready: Embedding models", ""),
     "a second model is installed": ({"installs": [INSTALL]}, "ready: ", ""),
