@@ -1,9 +1,13 @@
 """A conversation on two daemons, while other programs take the core of one and give it back."""
 
 import os
+import signal
+import threading
+from contextlib import contextmanager
 
 import pytest
 
+from coeld.engine.bench.work_speed import STALE_S
 from coeld.ui.cli import main
 from lab.daemons.busy import pinned_pair
 from lab.daemons.group import Chat
@@ -38,3 +42,40 @@ def test_a_busy_device_is_left_out_and_then_computes_again(granite_store, tmp_pa
     assert len({each.text for each in turns}) == 1
     assert all(each.usage["prompt_tokens_details"]["cached_tokens"] >= 256 for each in turns[1:])
     assert measured_us
+
+
+@contextmanager
+def throttled(pid: int):
+    """Stop a process for four fifths of the time. No sensor shows that, and no rival."""
+    done = threading.Event()
+
+    def cycle() -> None:
+        while not done.wait(0.002):
+            os.kill(pid, signal.SIGSTOP)
+            done.wait(0.008)
+            os.kill(pid, signal.SIGCONT)
+
+    (thread := threading.Thread(target=cycle)).start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="each daemon needs an idle CPU")
+def test_a_throttled_device_is_left_out_until_it_measures_its_speed(granite_store, tmp_path):
+    def turn() -> Chat:
+        return Chat(quick, "Tell a long story.", 100).finish()
+
+    with pinned_pair(tmp_path, CUT_US) as (quick, slow):
+        turns = [turn()]
+        with throttled(slow.status()["engine"]["pid"]):
+            turns.append(turn())
+            quick.wait(lambda status: status["node"]["routes"]["left_out"])
+            turns.append(turn())
+        quick.wait_s = 2 * STALE_S
+        quick.wait(lambda status: not status["node"]["routes"]["left_out"])
+        turns.append(turn())
+    assert [len(turns[at].details["devices"]) for at in (0, 2, 3)] == [2, 1, 2]
+    assert len({each.text for each in turns}) == 1

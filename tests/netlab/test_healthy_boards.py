@@ -1,6 +1,8 @@
 """Four daemons have their standbys on a slow disk. One is warm, and one stalls in mid-answer."""
 
 import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -33,11 +35,26 @@ def test_with_granite(granite_store: Store, tmp_path: Path, monkeypatch) -> None
     assert_nobody_loses_work(tmp_path, monkeypatch, GRANITE, Machine(0.5, Disk(20)), 0.3)
 
 
-def assert_nobody_loses_work(
+@pytest.mark.model
+def test_with_room_for_three_ranks(granite_store: Store, tmp_path: Path, monkeypatch) -> None:
+    """A standby in memory may take over during a stall, but the layout and all engines stay."""
+    with boards(tmp_path, monkeypatch, GRANITE, Machine(0.5, Disk(20)), 0.31) as devices:
+        asked, *others = devices
+        before, expected = asked.status()["node"], transcribe(asked, PROMPT, TOKENS)
+        for stalled in others:
+            assert answer_with_a_stall(asked, stalled, devices)[0].text == expected.text
+        driver.wait_quiet(devices)
+        after = asked.status()["node"]
+        assert after["routes"]["fingerprint"] == before["routes"]["fingerprint"]
+        assert not any(member["relapses"] for member in after["members"])
+
+
+@contextmanager
+def boards(
     folder: Path, monkeypatch, model: str, machine: Machine, memory_share: float
-) -> None:
+) -> Iterator[list[LabDevice]]:
     """Each device holds a quarter of the experts. Its `memory_share` of them leaves room for the
-    attention of its standby lots, and for an expert pool, but not for a third of the model."""
+    attention of its standby lots, and for an expert pool."""
     board, command = PiSensors(folder / "board", CELSIUS), LabDevice.command
     monkeypatch.setenv("PYTHONPATH", str(driver.ROOT))
     monkeypatch.setattr(
@@ -52,6 +69,14 @@ def assert_nobody_loses_work(
     options = {"model": model, "machines": [machine] * 4, "key": driver.new_key()}
     with swarm_in_lab(folder, budgets, **options) as devices, devices[0].lab.fast_forward():
         driver.wait_quiet(devices)
+        yield devices
+
+
+def assert_nobody_loses_work(
+    folder: Path, monkeypatch, model: str, machine: Machine, memory_share: float
+) -> None:
+    """No device has room for a third of the model, so all standbys are on disk."""
+    with boards(folder, monkeypatch, model, machine, memory_share) as devices:
         coordinator, warm = driver.coordinator_of(devices[0], devices), devices[1]
         asked, *_, rank = (each for each in devices if each is not coordinator)
         before, expected = asked.status()["node"], transcribe(asked, PROMPT, TOKENS)

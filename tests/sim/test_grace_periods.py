@@ -72,6 +72,13 @@ def test_all_engines_learn_of_a_late_holder_which_keeps_its_share() -> None:
             assert table.grace_s == before.grace_s
 
 
+def test_a_late_holder_without_a_grace_period_is_not_gossiped() -> None:
+    world = settled(4.5, FAST)
+    report_late(world, world.device(0), [world.device(3).id])
+    world.run(5)
+    assert not any(each.table.late for each in world.devices.values())
+
+
 def test_without_offloading_the_standbys_of_a_late_holder_load_its_lots() -> None:
     world = settled(4.5, SLOW, offload=False)
 

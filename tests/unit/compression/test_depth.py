@@ -54,6 +54,9 @@ def test_budgets_hold_even_if_the_model_is_not_as_assumed(seed: int) -> None:
     assert all(less <= more for less, more in pairwise(kls)), f"{seed=}"
     assert schedules[-1].experts[:dense] == (top_k,) * dense, f"{seed=}"
     assert not any(schedules[-1].mixer_percents[:dense]), f"{seed=}"
+    only_experts = planned(range(dense, layers), top_k, kl_of, texts=(0.8, 1.2))
+    experts = [np.array(only_experts.within(budget).experts) for budget in budgets]
+    assert all((less >= more).all() for less, more in pairwise(experts)), f"{seed=}"
 
 
 @pytest.mark.parametrize("way", [Way.MIXER_ROWS, Way.EXPERT_ROWS, Way.ROUNDING])
