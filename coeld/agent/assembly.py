@@ -23,6 +23,7 @@ from coeld.agent.request_queue import RequestQueue
 from coeld.agent.verdict import protocol_split
 from coeld.agent.weights.transfers import Transfers
 from coeld.host.cgroups import core_share, cpu_mask, usable_cores
+from coeld.host.disk_threads import in_state_thread
 from coeld.host.places import Places
 from coeld.host.state_dir import Identity
 from coeld.ids import NodeId
@@ -90,7 +91,9 @@ class Parts:
         self.node.perception.relapses.restore(relapses)
         self.gossip = GossipFeed(self.node)
         self.bus.name_of = self.node.perception.name_of
-        self.mdns = _shared_name(config, device.where, self.node, self.deliver)
+        self.mdns = await in_state_thread(
+            _shared_name, config, device.where, self.node, self.deliver
+        )
         options = _engine_options(self.reach, me, device.where)
         self.engine = EngineClient(options, self.deliver, engine_command)
         self.node.health = self.engine.health

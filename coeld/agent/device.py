@@ -4,15 +4,20 @@ import asyncio
 import contextlib
 import socket
 from dataclasses import replace
+from typing import Final
 
 from coeld.agent.engine_client import EngineClient
 from coeld.host.disk import read_mb_per_s
+from coeld.host.disk_threads import Refresher
 from coeld.host.pause import Pause
 from coeld.host.places import Places
 from coeld.host.sensors import Sensors
 from coeld.settings.config import Config
 from coeld.store.store import Store, free_bytes
 from coeld.swarm.events import ResourcesSampled
+
+MEASURE_WAIT_S: Final = 2.0
+"""A sample waits this long for the disk's speed, which the first layout should know."""
 
 
 class LocalDevice:
@@ -31,6 +36,8 @@ class LocalDevice:
             hours=config.device.hours,
             kv_cache_mb=config.engine.kv_cache_mb,
         )
+        self.disk_space = Refresher(self.sensors.read_disk)
+        self.disk_speed = Refresher(self._measure_disk, wait_s=MEASURE_WAIT_S)
         self.dropped_messages = 0
         """Counts the messages that found the node's inbox full."""
 
@@ -39,7 +46,7 @@ class LocalDevice:
         away = self.pause.is_active or self.stop.is_set() or self.restart.is_set()
         return ResourcesSampled(replace(sample, sparing=sample.sparing or away))
 
-    def measure_disk(self) -> None:
+    def _measure_disk(self) -> None:
         store, sensors = Store(self.where.store_dir), self.sensors
         if self.config.memory.offload:
             with contextlib.suppress(OSError):  # the store's users report the error

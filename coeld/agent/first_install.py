@@ -77,7 +77,7 @@ class FirstInstall:
 
     async def run(self) -> None:
         """Return when all models are done. The device's record goes on saying so."""
-        done = self._done_names()
+        done = await asyncio.to_thread(self._done_names)
         for task in self._tasks:
             if task.name in done:
                 task.state = InstallState.DONE

@@ -22,12 +22,13 @@ from coeld.host.retransmission import LOSSES, tune
 from coeld.host.tcp import Address, connect
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
+from coeld.wire.health import DISK_STALL_S
 
 CONNECT_S: Final = 3.0
 LOCATE_AGAIN_S: Final = 0.05
-IDLE_S: Final = 10.0
+IDLE_S: Final = DISK_STALL_S / 5
 """This is the time limit for the headers of a GET response, and for each PROGRESS_BYTES of a
-body."""
+body. A blob is asked for five times, from any device that has it."""
 PROGRESS_BYTES: Final = 64 << 10
 BUFFER_BYTES: Final = 1 << 20
 """Each connection has a buffer of this size. It is mapped, so that only the pages in use take

@@ -162,7 +162,7 @@ class Installer:
             installation.error = exc
         else:
             log.info("%s is installed", installation.name)
-            await self._models.refresh()
+            await self._models.rescan()
             installation.error = None
 
 

@@ -3,12 +3,13 @@
 import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from msgspec import structs
 
-from coeld.agent.alias_file import add_aliases
+from coeld.agent.alias_file import add_aliases, read_aliases
 from coeld.agent.replica import Replica
 from coeld.agent.tasks import aligned_delay_s, wait_at_most
 from coeld.agent.weights.adoption import keep
@@ -35,6 +36,8 @@ from coeld.wire.demand import LABEL_CHARS_MAX, Alias, Aliases, Installed
 SCAN_S: Final = 2.0
 """The store is scanned this often: `coeld model` changes it without notifying the daemon.
 A request for an unknown model or for the list of models scans it at once."""
+STALLED_S: Final = 2.0
+"""Listing the store's small files takes longer than this only on a disk that stalls."""
 
 log = logging.getLogger(__name__)
 
@@ -62,6 +65,7 @@ class Library:
         """These open models have been renamed after a conflict."""
         self._warned: dict[str, str] = {}
         """This holds the last warning on each subject."""
+        self._listing_since_s: float | None = None
         self._woken, self._scanning = asyncio.Event(), asyncio.Lock()
         emit(self.listed)
 
@@ -124,30 +128,61 @@ class Library:
 
         return await asyncio.to_thread(check, Store(self.root))
 
+    async def stalled(self) -> None:
+        """Return when a scan after the first one has waited STALLED_S for the disk."""
+        while True:
+            since_s = self._listing_since_s if self.has_scanned else None
+            waited_s = 0.0 if since_s is None else time.monotonic() - since_s
+            if waited_s >= STALLED_S:
+                return
+            await asyncio.sleep(STALLED_S - waited_s)
+
     async def scan(self) -> None:
-        """Notify the node if the store has changed. Manifests are parsed in a thread."""
+        """Notify the node if the store has changed."""
         async with self._scanning:
-            importing = running_imports(self._store)  # first, so that one that ends is not missed
-            times = self._installed_ns()
+            self._listing_since_s = time.monotonic()
+            try:
+                importing, times, error, aliases = await asyncio.to_thread(self._list)
+                if aliases != self._replica.table.aliases:
+                    await self._sync_aliases()
+            finally:
+                self._listing_since_s = None
+            self._note_store_error(error)
             self._read = {n: was for n, was in self._read.items() if times.get(n) == was[0]}
             for name in times.keys() - self._read.keys():
-                self._read[name] = times[name], await asyncio.to_thread(self._describe, name)
+                self._read[name] = times[name], await self._describe(name)
                 await asyncio.to_thread(self._store.record_order)  # older releases kept none
             self.errors = {n: why for n, why in self.errors.items() if not n or n in times}
             models = tuple(model for _, (_, model) in sorted(self._read.items()) if model)
-            default = self._default(times, self._aliases())
+            default = self._default(times, self._replica.table.aliases)
             listed = StoreListed(models, default, bool(self._configured))
             self.has_scanned, self.importing = True, importing
             if listed != self.listed:
                 self.listed = listed
                 self._emit(listed)
 
-    def _aliases(self) -> Aliases:
+    def _list(self) -> tuple[dict[str, float | None], dict[str, int], str, Aliases | None]:
+        """Return the running imports, the result of `_installed_ns`, and the aliases if they can
+        be read."""
+        importing = running_imports(self._store)  # first, so that one that ends is not missed
+        times, error = self._installed_ns()
+        with contextlib.suppress(CoeldError):
+            return importing, times, error, read_aliases(self._store)
+        return importing, times, error, None
+
+    async def _sync_aliases(self) -> None:
         try:
-            self._replica.sync_aliases(self._store)
+            await self._replica.change(lambda draft: draft.sync_aliases(self._store))
         except CoeldError as exc:
             self.warn_once("aliases cannot be read or saved", exc)
-        return self._replica.table.aliases
+
+    def _note_store_error(self, error: str) -> None:
+        if error:
+            if self.errors.get("") != error:
+                log.error("%s", error)
+            self.errors[""] = error
+        elif self.errors.pop("", None):
+            log.info("the store %s can be read again", self.root)
 
     def _default(self, names: Iterable[str], aliases: Aliases) -> str:
         """Choose model.name, or else the first chat model installed, preferring intact ones."""
@@ -161,29 +196,27 @@ class Library:
             return named.get(alias_name(wanted)) or installed_name(wanted) or plain
         return kept or min(damaged, key=damaged.__getitem__, default="")
 
-    def _installed_ns(self) -> dict[str, int]:
-        """Map names to times of installation, with the chat models first and in that order."""
+    def _installed_ns(self) -> tuple[dict[str, int], str]:
+        """Map names to times of installation, with the chat models first and in that order. Also
+        return why the store cannot be read, or ""."""
         store, encoders, found = self._store, Encoders(self._store), {}
         try:
             for shelf, names in ((store, store.in_order()), (encoders, encoders.names())):
                 for name in names:
                     with contextlib.suppress(FileNotFoundError):  # removed a moment ago
                         found[name] = shelf.installed_ns(name)
-            if self.errors.pop("", None):
-                log.info("the store %s can be read again", self.root)
         except (CoeldError, OSError) as exc:
-            if self.errors.get("") != str(exc):
-                log.error("%s", exc)
-            self.errors[""] = str(exc)
-        return found
+            return found, str(exc)
+        return found, ""
 
-    def _describe(self, name: str) -> Installed | None:
-        store = Store(self.root)  # its own, for a store keeps the manifests that it has parsed
-        try:
+    async def _describe(self, name: str) -> Installed | None:
+        def read(store: Store) -> Installed:
             if name in store.names():
-                found = _chat_model(store.manifest(name), store)
-            else:
-                found = _embedding_model(Encoders(store).manifest(name))
+                return _chat_model(store.manifest(name), store)
+            return _embedding_model(Encoders(store).manifest(name))
+
+        try:  # with its own Store, for that keeps the manifests that it has parsed
+            found = await asyncio.to_thread(read, Store(self.root))
         except (CoeldError, OSError) as exc:
             self.errors[name] = str(exc)
             log.error("%s is not served: %s", name, exc)
@@ -195,13 +228,14 @@ class Library:
         """Delete a model. After a failure, or while the store is locked, each scan tries again."""
         store = Store(self.root)
         try:
-            owner = store if store.changed(name) else Encoders(store)
+            owner = store if await asyncio.to_thread(store.changed, name) else Encoders(store)
             await asyncio.to_thread(owner.remove, name)
             log.info("%s was removed", name)
         except (CoeldError, OSError) as exc:
             if is_store_locked(exc):
                 return
-            if name in self._installed_ns():  # else a daemon that shares the store was first
+            times, _ = await asyncio.to_thread(self._installed_ns)
+            if name in times:  # else a daemon that shares the store was first
                 self.not_deleted[name] = str(exc)
                 self.warn_once(f"{name} cannot be removed", exc)
                 return

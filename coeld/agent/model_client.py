@@ -77,6 +77,10 @@ class ModelClient:
         self.name = ""
         """The slot is to hold this model; the name is empty if it is free."""
         self._try_open_at = 0.0
+        self._reading: asyncio.Future[list[ModelDemand] | None] | None = None
+        """A thread reads the model's manifests before each attempt to open it."""
+        self._versions: list[ModelDemand] | None = None
+        """Holds its last result."""
         self._chosen: ModelHash | None = None
         """This version is to be open. None selects the oldest, which the swarm had open last."""
         self.refusal = ""
@@ -254,7 +258,7 @@ class ModelClient:
     def open(self, model: ModelHash) -> None:
         """Have the engine close its model and open this version of it."""
         self._chosen = model
-        self.model = None
+        self.model = self._reading = None
         self._try_open_at = 0.0
         self._why = Starting("the new version of the model is being opened")
         self.open_if_there()
@@ -266,7 +270,7 @@ class ModelClient:
         self.name = name
         self.refusal = self._logged_error = ""
         self._try_open_at = 0.0
-        self.model = self.serves = self._chosen = None
+        self.model = self.serves = self._chosen = self._reading = self._versions = None
         self.requests.fail_all(NoModel("The model was closed: ask again."))
         if self._address:
             self._why = Starting(f"the model {name} is being opened")
@@ -343,39 +347,48 @@ class ModelClient:
         self.gpu = status
 
     def open_if_there(self) -> bool:
-        """Have the model opened unless it is open, and return whether it is in the store."""
-        if not (self.name and self._address and self.store.changed(self.name)):
+        """Have the model opened unless it is open. Return whether it was in the store when that was
+        last read."""
+        if not (self.name and self._address):
             return False
-        now = asyncio.get_running_loop().time()
-        if self.model is None and now >= self._try_open_at:
-            self._try_open_at = now + REOPEN_S
-            if self.open_error != self._logged_error:
-                self._why = Starting(f"the model {self.name} is being opened")
-            self._send(commands.OpenSlot(self.index, self.name, self._version_of(self.name)))
-        return True
+        loop = asyncio.get_running_loop()
+        if self.model is None and self._reading is None and loop.time() >= self._try_open_at:
+            self._reading = loop.run_in_executor(None, self._read_versions, self.name)
+            self._reading.add_done_callback(self._send_open)
+        return self._versions is not None
 
-    def _version_of(self, name: str) -> ModelHash:
-        """Return the hash to open, or "" for the newest version. That spares the event loop parsing
-        the manifest of a model's only version. If the store fails, the engine reports why."""
+    def _read_versions(self, name: str) -> list[ModelDemand] | None:
+        """Return the model's versions, the oldest first, or None if it is not in the store. If the
+        store fails, the list is empty and the engine reports why."""
         try:
-            if self._chosen is None and not self.store.older_manifest_paths(name):
-                return ModelHash("")
-            hashes = [manifest.hash for manifest in self.store.versions(name)]
-        except ModelError:
-            return ModelHash("")
-        if self._chosen not in hashes:
+            if not self.store.changed(name):
+                return None
+            return [manifest.demand() for manifest in self.store.versions(name)]
+        except (ModelError, OSError):
+            return []
+
+    def _send_open(self, reading: "asyncio.Future[list[ModelDemand] | None]") -> None:
+        if reading is not self._reading:  # another model or version is wanted by now
+            return
+        self._reading, self._versions = None, reading.result()
+        if self._versions is None or self._address is None or self.model:
+            return
+        self._try_open_at = asyncio.get_running_loop().time() + REOPEN_S
+        if self.open_error != self._logged_error:
+            self._why = Starting(f"the model {self.name} is being opened")
+        hashes = [version.model for version in self._versions]
+        if hashes and self._chosen not in hashes:
             self._chosen = None  # it was removed meanwhile
-        return self._chosen or hashes[0]
+        wanted = (self._chosen or hashes[0]) if hashes else ModelHash("")
+        self._send(commands.OpenSlot(self.index, self.name, wanted))
 
     def _opened(self, event: events.SlotOpened) -> None:
         assert self._address is not None
-        try:
-            found = self.store.version(event.model, event.hash)
-        except ModelError as exc:
-            self._why = Starting(f"the model was replaced while it was being opened: {exc}")
+        demand = next((each for each in self._versions or () if each.model == event.hash), None)
+        if demand is None:
+            self._why = Starting("the model was replaced while it was being opened")
             self._try_open_at = 0.0
             return
-        demand = found.demand()
         if self.model == demand or self._chosen not in (None, demand.model):
             return  # it was asked for twice, or for another one meanwhile
         self._chosen, self.is_prepared = demand.model, False

@@ -16,6 +16,7 @@ from coeld.agent.library import Library
 from coeld.agent.model_client import ModelClient
 from coeld.agent.repair.replication import Replication
 from coeld.agent.replica import Replica
+from coeld.agent.tasks import run_until
 from coeld.agent.verdict import UNLOADED
 from coeld.agent.weights.transfers import Transfers
 from coeld.errors import (
@@ -155,7 +156,11 @@ class Models:
         return self.library.has_scanned and self._residency.store == self.library.listed
 
     async def refresh(self) -> None:
-        """See what `coeld model add` has installed a moment ago."""
+        """See what `coeld model add` has installed a moment ago, unless the disk stalls."""
+        await run_until(self.library.stalled(), self.rescan())
+
+    async def rescan(self) -> None:
+        """Work like `refresh`, however long the disk takes."""
         await self.library.scan()
         while self._residency.store != self.library.listed:  # noqa: ASYNC110 - it is in the inbox
             await asyncio.sleep(0.001)
@@ -176,7 +181,7 @@ class Models:
         """Work like `find`, but also return a model whose devices are away."""
         found = self.known(wanted)
         if found is None:
-            await self.refresh()
+            await self.rescan()
             found = self.listed(wanted)
         if found is not None:
             return found
@@ -379,6 +384,7 @@ class Models:
                 table = with_deletion(table, model, members)
         self._holders.pop(name, None)
         self._replica.accept(table)  # a full disk must not prevent what frees it
+        await self._replica.save()
         until_s = time.monotonic() + REMOVE_S
         while self._lingers(name) and time.monotonic() < until_s:  # noqa: ASYNC110 - by gossip
             await asyncio.sleep(REMOVE_POLL_S)

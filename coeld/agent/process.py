@@ -37,10 +37,18 @@ from coeld.agent.status_report import StatusReporter
 from coeld.agent.tasks import aligned_delay_s, cancel_and_wait, report_loop_error
 from coeld.host import state_dir
 from coeld.host.address import network_changes, served_address
+from coeld.host.disk_threads import (
+    entered,
+    flush_state_writes,
+    import_in_thread,
+    in_state_thread,
+    use_more_threads,
+)
 from coeld.host.heap import use_one_heap
 from coeld.host.logs import configure_logging
 from coeld.host.notify import notify
 from coeld.host.places import Places, places
+from coeld.importing.sources.catalogue import catalogue
 from coeld.settings.config import Config
 from coeld.store.store import Store
 from coeld.swarm.events import ApiMoved
@@ -58,6 +66,12 @@ ANSWERS_S: Final = 30.0
 """A device that changes to another swarm waits so long, also for its running answers."""
 GOODBYE_S: Final = 0.1
 """The goodbye gets so long to leave the sockets before they close."""
+LATE_IMPORTS: Final = (
+    "anyio._backends._asyncio",
+    "uvicorn.lifespan.off",
+    "uvicorn.protocols.websockets.auto",
+)
+"""The HTTP server's libraries would import these modules on the event loop, at their first use."""
 
 log = logging.getLogger(__name__)
 
@@ -76,23 +90,36 @@ class Agent:
     async def run(self) -> None:
         """Run until SIGTERM or SIGINT. Raises StartError when it cannot start."""
         device, folder = self._device, self._device.where.state_dir
-        with state_dir.locked(folder), _listening(device) as sockets:
+        use_more_threads()
+        await import_in_thread(*LATE_IMPORTS)
+        async with (
+            entered(lambda: state_dir.locked(folder)),
+            entered(lambda: _listening(device)) as sockets,
+        ):
             store, restart = Store(device.where.store_dir), device.restart.set
-            members = Membership(
-                folder, store, device.name, device.config, restart, self._others, self._retire
+            callbacks = restart, self._others, self._retire
+            members = await in_state_thread(
+                Membership, folder, store, device.name, device.config, *callbacks
             )
-            while not device.stop.is_set():
-                device.restart.clear()
-                gc.collect()  # frees the previous parts: an idle process rarely does that
-                await self._run_in_swarm(members, sockets)
+            try:
+                while not device.stop.is_set():
+                    device.restart.clear()
+                    gc.collect()  # frees the previous parts: an idle process rarely does that
+                    await self._run_in_swarm(members, sockets)
+            finally:
+                await flush_state_writes()  # before another daemon can get the lock
 
     async def _run_in_swarm(self, members: Membership, sockets: list[socket.socket]) -> None:
         """Build the parts, and run them as long as the swarm and the identity stay the same."""
         _on_signals(self._device.stop.set)
         self._home = HomeAssistant()
         started_at, folder = asyncio.get_running_loop().time(), self._device.where.state_dir
-        identity = state_dir.next_identity(folder, members.key is not None, taken=self._cloned)
+        identity = await in_state_thread(
+            lambda: state_dir.next_identity(folder, members.key is not None, taken=self._cloned)
+        )
         self._cloned = False
+        if members.key:  # cryptography and zeroconf take memory, which others are spared
+            await import_in_thread("coeld.agent.joining.encrypted", "coeld.agent.joining.admission")
         with contextlib.closing(Parts(self._device, members, identity)) as parts:
             await parts.build(self._engine_command, self._give_way)
             self._parts = parts
@@ -102,7 +129,9 @@ class Agent:
         parts, device = self._parts, self._device
         api, driver = _http_api(parts, reporter), NodeDriver(parts)
         store, present = Store(device.where.store_dir), parts.node.perception.present
-        first_install = FirstInstall(parts.config, store, parts.installer, present, parts.deliver)
+        first_install = await asyncio.to_thread(
+            FirstInstall, parts.config, store, parts.installer, present, parts.deliver
+        )
         jobs = {
             "bus": parts.bus.run(),
             "engine": parts.engine.run(),
@@ -172,6 +201,7 @@ def up(config: Config, engine_command: tuple[str, ...] = ENGINE_COMMAND) -> None
     """Run a device in the foreground until a signal stops it. Raises StartError."""
     use_one_heap()
     configure_logging()
+    catalogue()  # it is read once, and requests look names up in it
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.get_loop().set_exception_handler(report_loop_error)
@@ -241,8 +271,9 @@ async def _sample(parts: Parts) -> None:
     device, measured_for = parts.device, object()
     while True:
         if not device.sensors.disk_mb_per_s and measured_for is not parts.models.shown.model:
-            measured_for = parts.models.shown.model  # an empty store has nothing to measure
-            await asyncio.to_thread(device.measure_disk)
+            model = parts.models.shown.model  # an empty store has nothing to measure
+            measured_for = model if await device.disk_speed.refresh() else measured_for
+        await device.disk_space.refresh()
         parts.deliver(device.resources(parts.engine))
         notify("WATCHDOG=1")
         await asyncio.sleep(aligned_delay_s(SAMPLE_S))

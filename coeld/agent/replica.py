@@ -11,6 +11,8 @@ They stay in the files in which earlier releases look for them:
 token that was ever revoked. So neither an older copy of a file nor joining again brings one back.
 """
 
+import asyncio
+import copy
 import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -22,6 +24,7 @@ from msgspec import Struct, structs
 
 from coeld import state_files
 from coeld.agent import alias_file
+from coeld.host.disk_threads import Defer, in_state_thread, write_now
 from coeld.host.versioned import read_versioned
 from coeld.store.store import Store
 from coeld.swarm.update.key_changes import current_key, with_saved_copy
@@ -61,19 +64,23 @@ class _Contents(Struct):
 
 
 File = TypeVar("File", DeletionsFile, AccessFile)
+T = TypeVar("T")
 
 
 class Replica:
     """Use `commit` for the owner's commands, and `accept` for what must hold even if the disk
-    fails."""
+    fails or stalls. The event loop may call only `accept`, `change` and `save`: the other methods
+    wait for the disk."""
 
-    def __init__(self, state_dir: Path) -> None:
-        """Raises StartError."""
-        self._state_dir, self._keys_error = state_dir, ""
+    def __init__(self, state_dir: Path, defer: Defer = write_now) -> None:
+        """`accept` saves through `defer`. Raises StartError."""
+        self._state_dir, self._defer = state_dir, defer
+        self._changing = asyncio.Lock()
         self.on_change: Callable[[], None] = lambda: None
         key = swarm_key.read(state_dir)
         deletions = _read(state_dir / DELETIONS_FILE, DeletionsFile(()))
         access = _read(state_dir / ACCESS_FILE, AccessFile(frozenset()))
+        self._keys_error = ""
         self._saved = _Contents(key, self._read_local_keys(), deletions, access)
         self._current = structs.replace(self._saved)
         table = key.table if key else SharedTable()
@@ -100,6 +107,26 @@ class Replica:
     def is_saved(self) -> bool:
         return self._current == self._saved
 
+    async def change(self, command: Callable[["Replica"], T]) -> T:
+        """Run `command` on a copy in the state thread, and then use what it has saved. It runs
+        again if this object has accepted something meanwhile. Raises what it raises."""
+        async with self._changing:
+            while True:
+                base, draft = (self._current, self.table), copy.copy(self)
+                draft._defer, draft.on_change = write_now, lambda: None
+                try:
+                    result = await in_state_thread(command, draft)
+                except Exception:
+                    self._adopt(draft, base)  # its earlier steps have been saved
+                    raise
+                if self._adopt(draft, base):
+                    return result
+
+    async def save(self) -> None:
+        """Wait until what was accepted is saved, or has failed again. Also repeat failed reads."""
+        if self._keys_error or not self.is_saved:
+            await self.change(Replica.retry)
+
     def commit(self, table: SharedTable, **changes: object) -> None:
         """Save the table, and only then use it. Raises OSError."""
         if changes or table != self.table or not self.is_saved:
@@ -107,22 +134,21 @@ class Replica:
             self._save(contents)
             self._use(contents, table)
 
-    def accept(self, table: SharedTable) -> None:
-        """Use the table, and save it if possible."""
-        was_saved = self.is_saved
-        try:
-            self.commit(table)
-        except OSError as exc:
-            if was_saved:
-                log.warning("changes to the swarm's shared table cannot be saved: %s", exc)
-            self._use(*_settled(self._current, table))
+    def accept(self, table: SharedTable, **changes: object) -> None:
+        """Use the table at once, and have it saved if possible."""
+        if changes or table != self.table:
+            contents, table = _settled(structs.replace(self._current, **changes), table)
+            if contents != self._current:
+                self._defer(lambda: self._save_accepted(contents))
+            self._use(contents, table)
 
     def retry(self) -> None:
         """Repeat the reads and writes that have failed."""
         if self._keys_error and (keys := self._read_local_keys()):
             self._saved.local_keys = keys
             self._use(*_settled(structs.replace(self._current, local_keys=keys), self.table))
-        self.accept(self.table)
+        with suppress(OSError):  # `accept` has logged it
+            self.commit(self.table)
 
     def add_local_key(self, name: str, stored_hash: str) -> None:
         """Raises OSError."""
@@ -163,6 +189,18 @@ class Replica:
             self.accept(with_rows(self.table, SharedTable(aliases=stored)))
         if stored != self.table.aliases:
             alias_file.add_aliases(store, self.table.aliases)
+
+    def _adopt(self, draft: "Replica", base: tuple[_Contents, SharedTable]) -> bool:
+        if is_current := base == (self._current, self.table):
+            self._keys_error = draft._keys_error
+            self._use(draft._current, draft.table)
+        return is_current
+
+    def _save_accepted(self, contents: _Contents) -> None:
+        try:
+            self._save(contents)
+        except OSError as exc:
+            log.warning("changes to the swarm's shared table cannot be saved: %s", exc)
 
     def _commit_key(self, key: SwarmKey | None, model_rows: SharedTable) -> None:
         table = merged(model_rows, key.table if key else SharedTable())

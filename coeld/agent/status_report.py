@@ -39,6 +39,8 @@ class StatusReporter:
     async def status(self, model: str = "") -> DaemonStatus:
         """`node`, `engine` and `weights` describe one model: this one, if it is open."""
         parts, device = self._parts, self._parts.device
+        await device.disk_space.refresh()
+        await parts.weights.count_missing((parts.models.client(model) or parts.models.shown).index)
         shown = parts.models.client(model) or parts.models.shown
         models = parts.models.status()
         for each in models:

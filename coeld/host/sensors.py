@@ -7,6 +7,7 @@ device less work. Any further slowdown is measured, as the `Pace`.
 coeld.swarm.perception decides which changes are published.
 """
 
+import contextlib
 import logging
 import os
 import time
@@ -148,6 +149,14 @@ class Sensors:
         self._contention = ContentionSensor(root)
         self._history = HeatHistory()
         self._shown: tuple[MemoryStatus, HeatStatus, BatteryStatus | None] | None = None
+        self._disk_free_bytes, self._is_store_blocked = 0, False
+        self.read_disk()
+
+    def read_disk(self) -> None:
+        """Renews the figures of the store's disk. No other method waits for a disk."""
+        with contextlib.suppress(OSError):  # the store's users report the error
+            self._is_store_blocked = blocked_for_service(self._store_dir)
+            self._disk_free_bytes = free_bytes(self._store_dir)
 
     def sample(
         self, speeds: Speeds = UNKNOWN, engine_pid: int | None = None, gpu_bytes: int = 0
@@ -180,7 +189,7 @@ class Sensors:
             sparing=self._sparing or not within(self._hours, time.localtime()),
             disk_mb_per_s=self.disk_mb_per_s,
             offload_bytes=self.offload_bytes,
-            disk_free_bytes=free_bytes(self._store_dir),
+            disk_free_bytes=self._disk_free_bytes,
             celsius=min(200, max(0, heat.celsius or 0)),
             pace=self._pace(speeds, engine_pid, clock),
         )
@@ -196,8 +205,7 @@ class Sensors:
         if not self._shown:
             self.sample()
         assert self._shown
-        store = self._store_dir
-        disk = DiskStatus(free_bytes(store), self.disk_mb_per_s, blocked_for_service(store))
+        disk = DiskStatus(self._disk_free_bytes, self.disk_mb_per_s, self._is_store_blocked)
         return SensorsStatus(*self._shown, disk, list(self._gpus.read()))
 
     def _pace(self, speeds: Speeds, engine_pid: int | None, clock: float) -> Pace:

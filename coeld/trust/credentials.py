@@ -43,10 +43,8 @@ _ALWAYS: Final = (
 class Credentials:
     """Holds a device's TLS contexts: one as a server, and one as a client for each purpose."""
 
-    def __init__(self, state_dir: Path, identity: Identity, key: SwarmKey) -> None:
+    def __init__(self, identity: Identity, key: SwarmKey) -> None:
         """Raises OSError when they cannot be written."""
-        with contextlib.suppress(OSError):
-            (state_dir / FILE).unlink()
         file = _anonymous_file()
         weakref.finalize(self, os.close, file)
         self.path, self._identity = Path("/proc/self/fd").resolve() / str(file), identity
@@ -106,6 +104,11 @@ def _anonymous_file() -> int:
         return os.memfd_create(FILE)
     with tempfile.TemporaryFile(dir="/dev/shm") as file:
         return os.dup(file.fileno())
+
+
+def remove_old_file(state_dir: Path) -> None:
+    with contextlib.suppress(OSError):
+        (state_dir / FILE).unlink()
 
 
 def device_of(certificate: bytes) -> NodeId:

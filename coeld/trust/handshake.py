@@ -71,9 +71,7 @@ class Channel:
     async def request_key(self, password: str, message: bytes, **invitation: str) -> SwarmKey:
         """Run the new device's side of the handshake. Only a member that knows `password` can read
         `message`."""
-        from spake2 import SPAKE2_A
-
-        spake = SPAKE2_A(password.encode())
+        spake = await asyncio.to_thread(_party, password, is_member=False)
         self.send(spake=(await asyncio.to_thread(spake.start)).hex(), **invitation)
         self._shared = await asyncio.to_thread(_finish, spake, await self.receive())
         self.send(proof=self._cipher("proof").encrypt(NONCE, message, None).hex())
@@ -83,9 +81,7 @@ class Channel:
 
     async def challenge(self, password: str, first: Line) -> None:
         """Send the member's answer to the `first` line."""
-        from spake2 import SPAKE2_B
-
-        spake = SPAKE2_B(password.encode())
+        spake = await asyncio.to_thread(_party, password, is_member=True)
         started = await asyncio.to_thread(spake.start)
         self._shared = await asyncio.to_thread(_finish, spake, first)
         self.send(spake=started.hex())
@@ -121,6 +117,12 @@ async def connected(host: str, port: int) -> AsyncIterator[Channel]:
             yield Channel(reader, writer)
     except ValueError as exc:
         raise Unavailable(f"{host}:{port} does not answer as a device with an invitation") from exc
+
+
+def _party(password: str, is_member: bool) -> Any:
+    from spake2 import SPAKE2_A, SPAKE2_B
+
+    return (SPAKE2_B if is_member else SPAKE2_A)(password.encode())
 
 
 def _finish(spake: Any, theirs: Line) -> bytes:

@@ -27,7 +27,7 @@ def member(folder: Path, key: SwarmKey) -> tuple[Identity, Credentials]:
     state = folder / secrets.token_hex(4)
     state.mkdir(parents=True)
     identity = next_identity(state, certified=True)
-    return identity, Credentials(state, identity, key)
+    return identity, Credentials(identity, key)
 
 
 @contextlib.contextmanager

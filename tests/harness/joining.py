@@ -117,7 +117,7 @@ class Device:
     def _open(self, stack: contextlib.ExitStack) -> Any:
         """Open the port; returns the coroutine that serves it."""
         identity = next_identity(self.folder, certified=True)
-        credentials = Credentials(self.folder, identity, self.members.key)
+        credentials = Credentials(identity, self.members.key)
         listener = stack.enter_context(
             contextlib.closing(SwarmListener(HOST, self.port, credentials))
         )

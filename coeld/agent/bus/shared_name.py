@@ -29,6 +29,7 @@ from coeld.agent.bus.discovery import opened
 from coeld.agent.paths.advice import has_other_key
 from coeld.agent.tasks import aligned_delay_s, run_until
 from coeld.host.address import network_changes, served_address
+from coeld.host.disk_threads import queue_state_write
 from coeld.settings.api import ApiSettings
 from coeld.swarm.events import Event, NameClaimed
 from coeld.swarm.perception.gossiping import Perception
@@ -166,9 +167,14 @@ class SharedName(RecordUpdateListener):
     def _save_rival(self) -> None:
         rival = self._election.rival if self._election.is_established and not self._is_split else ""
         before, self._saved_rival = self._saved_rival, rival
+        if rival and not before:
+            log.warning("%s belongs to %s: set another api.mdns_name", self._name, rival)
+        if bool(rival) != bool(before):
+            queue_state_write(lambda: self._write_rival(rival))
+
+    def _write_rival(self, rival: str) -> None:
         with contextlib.suppress(OSError):  # on a read-only disk it is known until a restart
-            if rival and not before:
-                log.warning("%s belongs to %s: set another api.mdns_name", self._name, rival)
+            if rival:
                 state_files.write(self._file, f"{self._name} {rival}\n".encode())
-            elif before and not rival:
+            else:
                 state_files.remove(self._file)

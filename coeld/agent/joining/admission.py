@@ -84,7 +84,7 @@ class Admission:
         if newcomer.swarm is None:
             log.info("%r has joined the swarm with the token %s", newcomer.name, record.id)
         elif record.id == self._key.founded_by:
-            self._merge(newcomer.swarm)
+            await self._merge(newcomer.swarm)
 
     @property
     def _key(self) -> SwarmKey:
@@ -159,7 +159,7 @@ class Admission:
             with contextlib.suppress(OSError, Unavailable, BadRequest, ModelError):
                 key = msgspec.structs.replace(self._state.to_hand_out(), aliases=())  # too long
                 ours = JoinerInfo(self._state.name, key)
-                self._merge(await exchange(address, record, ours), address)
+                await self._merge(await exchange(address, record, ours), address)
                 return
 
     def _report_apart(self, refusal: BadRequest) -> None:
@@ -169,7 +169,7 @@ class Admission:
                 "`coeld leave`, and join with a code or a new token."
             )
 
-    def _merge(self, theirs: SwarmKey, address: Address | None = None) -> None:
+    async def _merge(self, theirs: SwarmKey, address: Address | None = None) -> None:
         """Switch to the other swarm if it ranks first. `address`: where this device has found it.
         Raises ModelError, OSError."""
         state = self._state
@@ -178,15 +178,17 @@ class Admission:
             return
         found_at = [joined_address(*address)] if address else []
         ours = state.to_hand_out()
+
+        def combined(own: SwarmKey) -> SwarmKey | None:
+            if own.founded_by != record.id or own.rank <= theirs.rank:  # it has merged meanwhile
+                return None
+            key = theirs.with_table(merged(theirs.table, own.table))
+            return key.with_neighbours((*found_at, *own.neighbours))
+
         if theirs.rank < ours.rank:
             log.info("merging into an earlier swarm that the token %s has founded", record.id)
-            key = theirs.with_table(merged(theirs.table, self._key.table))
-            key = key.with_neighbours((*found_at, *self._key.neighbours))
-            if (key.name, key.brokers) == (ours.name, ours.brokers):
-                state.switch(key)
-            else:
-                state.enter(key)
+            await state.switch(combined, (theirs.name, theirs.brokers) != (ours.name, ours.brokers))
         else:
-            state.replica.replace_key(self._key.with_neighbours(found_at))
+            state.replica.accept(state.replica.table, key=self._key.with_neighbours(found_at))
         if address and (session := state.session):
             session.introduce(address)

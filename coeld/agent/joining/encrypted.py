@@ -29,6 +29,7 @@ from coeld.agent.tasks import aligned_delay_s
 from coeld.agent.weights.exchange import BlobServer
 from coeld.errors import StartError
 from coeld.host.address import local_addresses, network_changes
+from coeld.host.disk_threads import queue_state_write
 from coeld.host.state_dir import Identity
 from coeld.host.tcp import Address
 from coeld.ids import NodeId
@@ -36,7 +37,7 @@ from coeld.settings.config import Config
 from coeld.settings.network import SwarmSettings, joined_address, split_address
 from coeld.swarm.events import EngineStarted, Event, Moved
 from coeld.trust import BURST
-from coeld.trust.credentials import Credentials, device_of
+from coeld.trust.credentials import Credentials, device_of, remove_old_file
 from coeld.trust.listener import SwarmListener
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.records import ADDRESSES_MAX, DeviceRecord
@@ -64,9 +65,10 @@ class EncryptedEndpoint(Endpoint):
         assert members.key is not None
         self._me, self._members, self._deliver = identity.node, members, deliver
         try:
-            self.credentials = Credentials(state_dir, identity, members.key)
+            self.credentials = Credentials(identity, members.key)
         except OSError as exc:
             raise StartError(f"the state directory cannot be written: {exc}.") from exc
+        queue_state_write(lambda: remove_old_file(state_dir))
         network = config.network
         bind_host = {LOOPBACK: "", "localhost": LOOPBACK}.get(network.host, network.host)
         self._bind_host = bind_host

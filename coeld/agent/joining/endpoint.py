@@ -21,6 +21,7 @@ from coeld.agent.http_client import HttpPeer
 from coeld.agent.paths.link_monitor import LinkMonitor
 from coeld.agent.weights.exchange import BlobServer
 from coeld.host.address import is_absent
+from coeld.host.disk_threads import import_in_thread
 from coeld.host.tcp import listen
 from coeld.ids import NodeId
 from coeld.settings.config import Config
@@ -118,6 +119,7 @@ class PlainEndpoint(Endpoint):
             blobs = sockets.serve(weights.app, [self._blobs], half_close=False)
             group.create_task(blobs, name="blobs")
             if uses_mdns(self.config):
+                await import_in_thread("coeld.agent.bus.discovery")
                 from coeld.agent.bus.discovery import discover
 
                 own = [(self.config.network.host, bus.port)]

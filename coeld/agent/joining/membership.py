@@ -26,11 +26,13 @@ from coeld.agent.http_client import HttpPeer
 from coeld.agent.joining import unattended
 from coeld.agent.joining.removal import Removal, select
 from coeld.agent.joining.roster import RosterEntry
-from coeld.agent.joining.state import Session, SwarmState, check_not_excluded, put
+from coeld.agent.joining.state import Session, SwarmState, check_not_excluded, member_key, put
 from coeld.agent.joining.table_exchange import TableExchange
 from coeld.agent.joining.tokens import Tokens
+from coeld.agent.replica import Replica
 from coeld.agent.tasks import aligned_delay_s, run_until
 from coeld.errors import BadRequest, FetchFailed
+from coeld.host.disk_threads import flush_state_writes, import_in_thread
 from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import joined_address
@@ -40,6 +42,7 @@ from coeld.swarm.update.replication import valid_keys, without_member
 from coeld.trust import join_token, swarm_key
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.records import DeviceRecord
+from coeld.wire.shared_table import SharedTable
 from coeld.wire.status import DaemonStatus
 from coeld.wire.status_network import BusLinkStatus, KnownMember, NetworkStatus
 
@@ -147,6 +150,7 @@ class Membership:
         async with asyncio.TaskGroup() as group:
             group.create_task(unattended.join(self._state), name="join")
             group.create_task(self.exchange.run(), name="table-exchange")
+            group.create_task(self._retry_saving(), name="saving")
             if session := self._state.opened:
                 group.create_task(self._announce(session), name="invitations")
                 group.create_task(self._watch(), name="roster")
@@ -154,6 +158,7 @@ class Membership:
 
     async def _announce(self, session: Session) -> None:
         """Announce open invitations on the local network."""
+        await import_in_thread("coeld.trust.invitation")
         from coeld.agent.joining.search import announced
         from coeld.trust.invitation import number_of
 
@@ -168,6 +173,11 @@ class Membership:
             async with announced(number, addresses, {"number": number}):
                 await run_until(_moved(session, addresses), invitation.ended())
 
+    async def _retry_saving(self) -> None:
+        while True:
+            await self.replica.save()
+            await asyncio.sleep(aligned_delay_s(WATCH_S))
+
     async def _watch(self) -> None:
         while True:
             self._tokens.current()
@@ -178,18 +188,20 @@ class Membership:
     # Requests from this machine
 
     async def _invite(self, _: Any) -> dict[str, Any]:
+        await import_in_thread("coeld.trust.invitation")
         from coeld.trust.invitation import VALID_S, Invitation
 
         state = self._state
         check_not_excluded(self.replica.table)
         if state.key is None:
-            state.enter(SwarmKey(state.config.swarm.name, swarm_key.new_key()))
+            await state.enter(SwarmKey(state.config.swarm.name, swarm_key.new_key()))
         state.withdraw_invitation()
         state.invitation = invitation = Invitation(state.to_hand_out())
         self._invited.set()
         return {"code": invitation.code, "valid_s": VALID_S, "swarm": invitation.swarm.name}
 
     async def _join(self, body: Any) -> dict[str, Any]:
+        await import_in_thread("coeld.agent.joining.token_search")
         from coeld.agent.joining import search, token_search
 
         state, at = self._state, str(body.get("at") or "")
@@ -201,8 +213,9 @@ class Membership:
             key = await token_search.join(token, at, state.name, state.config.swarm, port)
         else:
             key = await search.join(str(body["code"]), at, state.name, port)
-        is_member = unattended.already_joined(state.key, token)  # a configured token may be faster
-        if not is_member and (replaced := state.enter(key)):
+        if (replaced := await state.enter(key)) is None:  # a configured token may be faster
+            unattended.already_joined(state.key, token)
+        if replaced:
             return {"swarm": key.name, "replaced_aliases": replaced}
         return {"swarm": key.name}
 
@@ -211,14 +224,15 @@ class Membership:
         if (key := state.key) is None:
             raise BadRequest("this device is in no swarm that it could leave.")
         session, present = state.session, state.present()
-        table = self.replica.table
-        unattended.leave(state.state_dir, self.replica, self.roster)
+        table = await self.replica.change(lambda draft: unattended.leave(state.state_dir, draft))
+        self.roster.clear()
         state.join_error = ""
         state.withdraw_invitation()
         if session:
             await self.exchange.say_farewell(present, without_member(table, session.me))
         if not state.config.swarm.brokers:  # with brokers of its own it stays visible
             await self._retire("")
+        await flush_state_writes()
         state.restart()
         return {"swarm": key.name}
 
@@ -243,7 +257,12 @@ class Membership:
         kept = [session.me, *(device.origin for device in staying)]
         keys = [row for row in valid_keys(self.replica.table) if row.device in ("", *kept)]
         owners = [row for row in self.replica.table.api_keys if row.is_owner and not row.revoked]
-        state.commit(with_removal(self.replica.table, key.key, swarm_key.new_key(), devices, kept))
+
+        def without_them(draft: Replica) -> SharedTable:
+            old_key = member_key(draft).key
+            return with_removal(draft.table, old_key, swarm_key.new_key(), devices, kept)
+
+        await state.commit(session, without_them)
         missed = await self.exchange.call(present)
         return {
             "removed": removal.device,

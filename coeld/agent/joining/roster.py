@@ -17,6 +17,7 @@ from msgspec import Meta, Struct, structs
 
 from coeld import state_files
 from coeld.errors import StartError
+from coeld.host.disk_threads import Defer, write_now
 from coeld.host.versioned import read_versioned
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
@@ -56,8 +57,8 @@ class Roster:
     """Stores the list of members. No method raises: a list that cannot be read or written is
     logged."""
 
-    def __init__(self, state_dir: Path) -> None:
-        self._path = state_dir / FILE
+    def __init__(self, state_dir: Path, defer: Defer = write_now) -> None:
+        self._path, self._defer = state_dir / FILE, defer
         saved = _read(self._path)
         self._members = {member.id: member for member in saved.members}
         self._outdated = {*saved.running}
@@ -137,6 +138,9 @@ class Roster:
     def _write(self) -> None:
         self._changed = False
         content = _File(tuple(self.members), running=(*self._present, *self._outdated))
+        self._defer(lambda: self._save(content))
+
+    def _save(self, content: _File) -> None:
         try:
             state_files.write(self._path, msgspec.json.encode(content))
         except OSError as exc:

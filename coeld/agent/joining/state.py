@@ -5,7 +5,6 @@ replica, the TLS credentials and the list of members in step.
 """
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -21,6 +20,7 @@ from coeld.agent import http_client
 from coeld.agent.joining.roster import Roster
 from coeld.agent.replica import Replica
 from coeld.errors import BadRequest
+from coeld.host.disk_threads import flush_state_writes, queue_state_write
 from coeld.host.state_dir import hardware
 from coeld.host.tcp import Address
 from coeld.ids import NodeId
@@ -82,9 +82,9 @@ class SwarmState:
         self.state_dir, self.name, self.config = state_dir, name, config
         self.restart, self.others = restart, others
         self._store = store
-        self.replica = Replica(state_dir)
+        self.replica = Replica(state_dir, queue_state_write)
         self._machine = _machine(state_dir, name, config)
-        self.roster = Roster(state_dir)
+        self.roster = Roster(state_dir, queue_state_write)
         self.invitation: Invitation | None = None
         self.opened: Session | None = None
         self.join_error = ""
@@ -108,7 +108,7 @@ class SwarmState:
             rows = tuple(MemberRow(each.id, name=each.name) for each in self.roster.members)
             table = with_rows(table, SharedTable(members=rows))
         self.opened = session
-        self.replica.accept(self._with_me(table, session, ()))
+        self.replica.accept(self._with_me(self.replica, table, session, ()))
         self.roster.follow(self.replica.table.members, session.me, time.time())
 
     def present(self) -> list[DeviceRecord]:
@@ -144,29 +144,53 @@ class SwarmState:
             )
         return key
 
-    def commit(self, table: SharedTable) -> None:
-        """Apply a command of the owner, which may change the key. Raises OSError."""
-        self._apply(self.replica.commit, table)
+    async def commit(self, session: Session, changed: Callable[[Replica], SharedTable]) -> None:
+        """Apply a command of the owner, which may change the key. `changed` returns the new table,
+        as a part of `Replica.change`. Raises OSError, and what it raises."""
+        running = self.others()
+
+        def command(draft: Replica) -> None:
+            draft.commit(self._with_me(draft, changed(draft), session, running))
+
+        self.present()
+        await self.replica.change(command)
+        self._follow_table(session)
 
     def accept(self, table: SharedTable) -> None:
         """Apply what another device has sent, which may change the key."""
-        self._apply(self.replica.accept, table)
+        if (session := self.session) is None:
+            self.replica.accept(table)
+            return
+        self.present()
+        self.replica.accept(self._with_me(self.replica, table, session, self.others()))
+        self._follow_table(session)
 
-    def enter(self, key: SwarmKey) -> list[str]:
-        """Restart the agent as a member of that swarm. Returns and raises as `Replica.join`."""
-        replaced = self.replica.join(key, self._store)
-        self.roster.clear()
-        self.withdraw_invitation()
-        self.join_error = ""
-        self.restart()
+    async def enter(self, key: SwarmKey) -> list[str] | None:
+        """Restart the agent as a member of that swarm. Returns and raises as `Replica.join`, but
+        returns None and changes nothing if this device has a key by now."""
+        replaced = await self.replica.change(
+            lambda draft: None if draft.key else draft.join(key, self._store)
+        )
+        if replaced is not None:
+            await self._restart_as_member()
         return replaced
 
-    def switch(self, key: SwarmKey) -> None:
-        """Use another key without a restart. Raises ModelError, OSError."""
+    async def switch(self, chosen: Callable[[SwarmKey], SwarmKey | None], restart: bool) -> None:
+        """Replace the key by the one that `chosen` returns for it, if any, as a part of
+        `Replica.change`. Raises ModelError, OSError."""
+
+        def command(draft: Replica) -> bool:
+            if key := draft.key and chosen(draft.key):
+                draft.join(key, self._store)
+            return bool(key)
+
         session = self.session
-        self.replica.join(key, self._store)
-        if session:
-            self._reconnect(session, key)
+        if not await self.replica.change(command):
+            return
+        if restart:
+            await self._restart_as_member()
+        elif session and self.key:
+            self._reconnect(session, self.key)
 
     def report(self, join_error: str) -> None:
         """Show it in the status, and log it once."""
@@ -179,13 +203,18 @@ class SwarmState:
             self.invitation.withdraw()
         self.invitation = None
 
-    def _apply(self, store: Callable[[SharedTable], None], table: SharedTable) -> None:
-        if (session := self.session) is None:
-            store(table)
-            return
-        self.present()
-        store(self._with_me(table, session, self.others()))
-        key = self.key
+    async def _restart_as_member(self) -> None:
+        self.roster.clear()
+        self.withdraw_invitation()
+        self.join_error = ""
+        try:
+            await flush_state_writes()
+        finally:
+            self.restart()
+
+    def _follow_table(self, session: Session) -> None:
+        """Bring the connections, the roster and the neighbours in line with a changed table."""
+        key, table = self.key, self.replica.table
         assert key is not None
         if key.key != session.credentials.key.key:
             if member := excluded_by(table):
@@ -197,14 +226,18 @@ class SwarmState:
         self.present()
         former = self.roster.former_addresses()
         neighbours = tuple(each for each in key.neighbours if each not in former)
-        with contextlib.suppress(OSError):  # an outdated address only costs attempts
-            self.replica.replace_key(structs.replace(key, neighbours=neighbours))
+        if neighbours != key.neighbours:
+            self.replica.accept(table, key=structs.replace(key, neighbours=neighbours))
 
     def _with_me(
-        self, table: SharedTable, session: Session, running: Sequence[DeviceRecord]
+        self,
+        replica: Replica,
+        table: SharedTable,
+        session: Session,
+        running: Sequence[DeviceRecord],
     ) -> SharedTable:
         me = MemberRow(session.me, name=self.name, machine=self._machine)
-        keys = (local_key_row(*each, me.id) for each in self.replica.local_keys.items())
+        keys = (local_key_row(*each, me.id) for each in replica.local_keys.items())
         table = with_rows(table, SharedTable(api_keys=tuple(keys)))
         return with_member(table, me, {record.origin for record in running})
 
@@ -222,6 +255,15 @@ def check_not_excluded(table: SharedTable) -> None:
             "this device was removed from its swarm, or was away when another one was. Run this "
             f"command on {member}, or `coeld leave` here first."
         )
+
+
+def member_key(replica: Replica) -> SwarmKey:
+    """Return the key for a command that has waited for the disk. Raises BadRequest unless this
+    device is still a member."""
+    if replica.key is None:
+        raise BadRequest("this device has just left its swarm, so nothing was changed.")
+    check_not_excluded(replica.table)
+    return replica.key
 
 
 def _machine(state_dir: Path, name: str, config: Config) -> str:

@@ -34,6 +34,7 @@ from coeld.swarm.update.key_changes import after_message, first_key, message_for
 from coeld.swarm.update.replication import merged
 from coeld.trust import TABLE_EXCHANGE
 from coeld.trust.swarm_key import new_key
+from coeld.wire.health import DISK_STALL_S
 from coeld.wire.records import DeviceRecord
 from coeld.wire.shared_table import TABLE_BYTES_MAX, SharedTable, TableMessage
 
@@ -68,7 +69,6 @@ class TableExchange:
                 group.create_task(self._call_absent(self._session), name="absent-members")
             while True:
                 self._woken.clear()
-                self._replica.retry()
                 if differing := self._differing():
                     await self.call(random.sample(differing, len(differing))[:ROUND_CALLS_MAX])
                     await asyncio.sleep(PAUSE_S)
@@ -106,13 +106,13 @@ class TableExchange:
             if self._session is None:
                 message = TableMessage(self._table, proof=node)
                 return self._take_plain(await put(peer, PATH, message), node)
-            async with asyncio.timeout(REQUEST_S):
+            async with asyncio.timeout(REQUEST_S) as limit:
                 host, port = await peer.address()
                 for each in [host] if parse_ip(host) else await resolve(host):
                     with contextlib.suppress(OSError):
                         if not self._table.member(node):  # a new member first has to send its row
-                            await self._call_at((each, port))
-                        reached, reply = await self._call_at((each, port), rekeying)
+                            await self._call_at((each, port), limit=limit)
+                        reached, reply = await self._call_at((each, port), rekeying, limit)
                         return reached == node and self._has_key(node, reply) and reply.saved
         return False
 
@@ -139,18 +139,27 @@ class TableExchange:
     async def answer(self, sock: socket.socket) -> None:
         """Answer a call on an accepted connection."""
         with contextlib.suppress(OSError):  # devices of other swarms call too
-            async with asyncio.timeout(REQUEST_S), self._tls(sock, True) as (node, reader, out):
-                has_key = self._has_key(node, self._take(await _read_line(reader), node))
-                self._send(out, message_for(self._table, node, has_key))
+            async with (
+                asyncio.timeout(REQUEST_S) as limit,
+                self._tls(sock, True) as (node, reader, out),
+            ):
+                message = self._take(await _read_line(reader), node)
+                _extend(limit, DISK_STALL_S)
+                await self._replica.save()
+                _extend(limit, REQUEST_S)
+                self._send(out, message_for(self._table, node, self._has_key(node, message)))
                 await reader.read(1)  # the caller closes when it has the reply
 
     async def _call_at(
-        self, address: Address, rekeying: bool = False
+        self, address: Address, rekeying: bool = False, limit: asyncio.Timeout | None = None
     ) -> tuple[NodeId, TableMessage]:
+        """The handshake shows that the other agent runs. `limit` then allows for its saving."""
         with await connect(address) as sock:
             sock.send(TABLE_EXCHANGE)
             async with self._tls(sock, False) as (node, reader, out):
                 self._send(out, structs.replace(message_for(self._table, node), rekeying=rekeying))
+                if limit:
+                    _extend(limit, DISK_STALL_S + REQUEST_S)
                 return node, self._take(await _read_line(reader), node)
 
     @contextlib.asynccontextmanager
@@ -228,6 +237,11 @@ class TableExchange:
             return False
         self._state.accept(merged(self._table, message.table.model_rows()))
         return True
+
+
+def _extend(limit: asyncio.Timeout, left_s: float) -> None:
+    if not limit.expired():
+        limit.reschedule(asyncio.get_running_loop().time() + left_s)
 
 
 async def _read_line(reader: asyncio.StreamReader) -> bytes:

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
-from coeld.agent.joining.state import SwarmState, check_not_excluded
+from coeld.agent.joining.state import SwarmState, member_key
 from coeld.agent.replica import Replica
 from coeld.errors import BadRequest, Starting
 from coeld.host.address import is_scoped
@@ -62,13 +62,13 @@ class Tokens:
     async def create(self, body: Any) -> dict[str, Any]:
         valid_s, state = msgspec.convert(body, _NewToken).valid_s, self._state
         if state.key is None:
-            state.enter(SwarmKey(state.config.swarm.name, swarm_key.new_key()))
+            await state.enter(SwarmKey(state.config.swarm.name, swarm_key.new_key()))
         if (session := state.session) is None or (key := self.current()) is None:
             raise Starting("this device is restarting with the swarm's key. Ask again in a moment.")
         own = [joined_address(*each) for each in session.addresses() if not is_scoped(each[0])]
         others = state.to_hand_out().neighbours
         token = join_token.new_token(time.time(), valid_s, False, [*own[:3], *others, *own])
-        add_token(state.replica, token)
+        await state.replica.change(lambda draft: add_token(draft, token))
         log.info("the join token %s was created", token.id)
         await self._share()
         return {
@@ -88,14 +88,19 @@ class Tokens:
         key = self.current()
         if key is None or (record := key.token(str(body["id"]))) is None:
             raise BadRequest("this swarm has no token with that id. See: coeld invite --list")
-        replica = self._state.replica
-        replica.commit(with_rows(replica.table, SharedTable(tokens=(record.ended("revoked"),))))
+        rows = SharedTable(tokens=(record.ended("revoked"),))
+
+        def command(draft: Replica) -> None:
+            if draft.key:  # it may have left meanwhile
+                draft.commit(with_rows(draft.table, rows))
+
+        await self._state.replica.change(command)
         log.info("the join token %s was revoked", record.id)
         return {"revoked": record.id, "missed": await self._share()}
 
 
 def add_token(replica: Replica, token: Token) -> None:
     """Raises BadRequest, OSError."""
-    check_not_excluded(replica.table)
+    member_key(replica)
     join_token.check_room(replica.table.tokens, token)
     replica.commit(with_rows(replica.table, SharedTable(tokens=(token.record,))))

@@ -12,15 +12,16 @@ from pathlib import Path
 from typing import Final
 
 from coeld import state_files
-from coeld.agent.joining.roster import Roster
 from coeld.agent.joining.state import SwarmState
 from coeld.agent.replica import Replica
 from coeld.agent.verdict import SEARCHING
 from coeld.errors import BadRequest, ModelError
+from coeld.host.disk_threads import import_in_thread
 from coeld.settings.network import SwarmSettings
 from coeld.trust import join_token
 from coeld.trust.join_token import Token
 from coeld.trust.swarm_key import SwarmKey
+from coeld.wire.shared_table import SharedTable
 
 USED_FILE: Final = "used-tokens"
 """This file has one id per line."""
@@ -47,10 +48,12 @@ def already_joined(key: SwarmKey | None, token: Token | None) -> SwarmKey | None
     return key
 
 
-def leave(state_dir: Path, replica: Replica, roster: Roster) -> None:
-    """Delete what makes this device a member. Raises OSError."""
-    key = replica.key
-    assert key is not None
+def leave(state_dir: Path, replica: Replica) -> SharedTable:
+    """Delete the key, and return the last table. The caller clears the roster. Raises BadRequest,
+    OSError."""
+    key, table = replica.key, replica.table
+    if key is None:
+        raise BadRequest("this device is in no swarm that it could leave.")
     ids = [record.id for record in key.tokens]
     if key.founded_by:
         ids.append(key.founded_by)
@@ -58,7 +61,7 @@ def leave(state_dir: Path, replica: Replica, roster: Roster) -> None:
         used = list(dict.fromkeys(_used(state_dir) + ids))[-USED_MAX:]
         state_files.write(state_dir / USED_FILE, "\n".join(used).encode())
     replica.replace_key(None)
-    roster.clear()
+    return table
 
 
 async def join(state: SwarmState) -> None:
@@ -68,8 +71,9 @@ async def join(state: SwarmState) -> None:
     if not (swarm.token or swarm.token_file):
         return
     if state.key is not None:
-        _explain_unused(swarm, state.key)
+        await asyncio.to_thread(_explain_unused, swarm, state.key)
         return
+    await import_in_thread("coeld.agent.joining.token_search")
     from coeld.agent.joining.search import ROUND_S
     from coeld.agent.joining.token_search import TokenSearch, not_found
 
@@ -80,10 +84,9 @@ async def join(state: SwarmState) -> None:
         while state.key is None:
             token = None
             try:
-                token = configured_token(swarm)
-                _check_unused(state.state_dir, token)
-                if (key := await search.attempt(token)) and state.key is None:
-                    state.enter(key)
+                token = await asyncio.to_thread(configured_token, swarm)
+                await asyncio.to_thread(_check_unused, state.state_dir, token)
+                if (key := await search.attempt(token)) and await state.enter(key) is not None:
                     verb = "joined" if key.neighbours else "founded"
                     log.info("%s the swarm %r with the token %s", verb, key.name, token.id)
                 elif not state.key and token != refused and time.monotonic() - began > QUIET_S:

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from coeld.host.disk_threads import in_state_thread
 from coeld.host.small_files import read_cached, write_cached
 from coeld.ids import NodeId
 from coeld.wire.health import NO_RELAPSES, RelapseRecord
@@ -38,4 +39,4 @@ class RelapseFile:
         while await self._changed.wait():
             self._changed.clear()
             value = msgspec.to_builtins(self._record)
-            await asyncio.to_thread(write_cached, self._path, self._owner, value)
+            await in_state_thread(write_cached, self._path, self._owner, value)

@@ -16,7 +16,7 @@ from coeld.agent.model_client import ModelClient
 from coeld.agent.repair.file_check import Damage
 from coeld.agent.tasks import aligned_delay_s
 from coeld.agent.weights.adoption import adopt
-from coeld.agent.weights.exchange import fetch, fetch_manifest
+from coeld.agent.weights.exchange import fetch, fetch_manifest, lacking
 from coeld.agent.weights.transfers import Transfers
 from coeld.errors import CoeldError, DiskFull, FetchFailed, ModelError, is_store_locked
 from coeld.store.damage import AnyManifest, files_of
@@ -46,6 +46,7 @@ class Replication:
         self.damaged_manifests: set[str] = set()
         self._missing: dict[str, tuple[Release, list[BlobRef]]] = {}
         """Lists, by model, the files that were deleted as damaged and have not come back."""
+        self._noting = asyncio.Lock()
         self._retry_at_s: dict[str, float] = {}
         """Has an entry for each model whose last step failed."""
 
@@ -63,25 +64,28 @@ class Replication:
                 found.append(Damage(str(self._files(own).blob_path(refs[0])), advice, name))
         return found
 
-    def scrubbed(self, damaged: Mapping[str, list[BlobRef]]) -> None:
+    async def scrubbed(self, damaged: Mapping[str, list[BlobRef]]) -> None:
         """Takes the result of a scrub. Loads that failed before it may now succeed."""
-        self._note_missing(damaged)
+        await self._note_missing(damaged)
+        if await asyncio.to_thread(is_read_only, self._library.root):
+            return
         for slot in self._slots:
-            if self.can_fetch(slot.name) and not is_read_only(self._library.root):
+            if self.can_fetch(slot.name):
                 slot.emit(WeightsChecked())
 
     async def find_incomplete_encoders(self) -> None:
         """Notes the files of embedding models that are gone: the engine deletes damaged ones."""
         await self._library.scan()
         encoders = Encoders(self._library.store_view())
-        for name in encoders.names():
+        for name in await asyncio.to_thread(encoders.names):
             with contextlib.suppress(ModelError):
-                self._note_missing({name: [*encoders.manifest(name).files()]})
+                manifest = await asyncio.to_thread(encoders.manifest, name)
+                await self._note_missing({name: [*manifest.files()]})
 
     async def run(self) -> None:
         """Works until cancelled."""
         while True:
-            self._note_missing({})
+            await self._note_missing({})
             for name, served in self._node.residency.models.items():
                 if not self._library.has_scanned or "" in self._library.errors:  # disk unmounted
                     break
@@ -99,16 +103,17 @@ class Replication:
 
     async def _step(self, served: Installed) -> None:
         name, own = served.name, self._own(served.name)
-        if name in self.damaged_manifests or (served.dimensions and self._wants_copy(served)):
+        if name in self.damaged_manifests or (served.dimensions and await self._wants_copy(served)):
             await self._install(served)
         elif own and name in self._missing and name not in self._node.residency.residents:
             await self._fetch(own, self._missing[name][1])
             log.info("the damaged files of %s were fetched again", name)
 
-    def _wants_copy(self, served: Installed) -> bool:
+    async def _wants_copy(self, served: Installed) -> bool:
         if own := self._own(served.name):  # the library first renames one that is in conflict
             return own.release < served.release and not loses_name(own, served)
-        return served.release.model not in Encoders(self._library.store_view()).declined()
+        declined = await asyncio.to_thread(Encoders(self._library.store_view()).declined)
+        return served.release.model not in declined
 
     async def _install(self, served: Installed) -> None:
         """Installs the swarm's version of a model. A chat model's weights follow when it opens."""
@@ -136,7 +141,7 @@ class Replication:
 
     async def _require_room(self, model: Installed) -> None:
         """Raises ModelError before a download that could not be saved."""
-        if is_read_only(self._library.root):
+        if await asyncio.to_thread(is_read_only, self._library.root):
             raise ModelError("the store is read-only.")
         is_new = not self._own(model.name) and model.name not in self.damaged_manifests
         if is_new and model.disk_bytes > await self._transfers.room_bytes():
@@ -146,18 +151,20 @@ class Replication:
     async def _fetch(self, model: Installed, refs: Sequence[BlobRef]) -> None:
         files = self._files(model)
         await fetch(files, refs, self._transfers.holders(model), self._transfers.incoming)
-        self._note_missing({})
+        await self._note_missing({})
 
-    def _note_missing(self, more: Mapping[str, list[BlobRef]]) -> None:
+    async def _note_missing(self, more: Mapping[str, list[BlobRef]]) -> None:
         """Adds files to `_missing`, and drops those that are here or are no longer needed."""
-        for name in {*self._missing, *more}:
-            release, refs = self._missing.pop(name, (None, []))
-            if own := self._own(name):
-                known = refs if release == own.release else []
-                distinct = {ref.sha256: ref for ref in (*known, *more.get(name, ()))}
-                with contextlib.suppress(OSError):  # the library reports an unreadable store
-                    if left := [ref for ref in distinct.values() if not self._files(own).has(ref)]:
-                        self._missing[name] = own.release, left
+        async with self._noting:
+            missing = {}
+            for name in {*self._missing, *more}:
+                release, refs = self._missing.get(name, (None, []))
+                if own := self._own(name):
+                    wanted = *(refs if release == own.release else []), *more.get(name, ())
+                    with contextlib.suppress(OSError):  # the library reports an unreadable store
+                        if left := await asyncio.to_thread(lacking, self._files(own), wanted):
+                            missing[name] = own.release, left
+            self._missing = missing
 
     def _own(self, name: str) -> Installed | None:
         return next((model for model in self._library.listed.models if model.name == name), None)

@@ -19,6 +19,7 @@ from coeld.agent.repair.replication import Replication
 from coeld.agent.tasks import aligned_delay_s, wait_at_most
 from coeld.agent.verdict import DAMAGED
 from coeld.errors import ModelError
+from coeld.host.disk_threads import in_state_thread
 from coeld.host.places import Places
 from coeld.settings.config import Config
 from coeld.state_files import SPARE_SUFFIX
@@ -84,14 +85,17 @@ class SelfRepair:
     async def _watch(self) -> None:
         checked, retry_at_s = None, float("inf")
         while True:
-            folders = self._state_dir, self._store_dir
-            self._read_only = str(next(filter(is_read_only, folders), ""))
-            self._full = self._full_folder()
-            if (stamps := self._stamps()) != checked or time.monotonic() >= retry_at_s:
+            self._read_only, self._full, stamps = await asyncio.to_thread(
+                lambda: (self._read_only_folder(), self._full_folder(), self._stamps())
+            )
+            if stamps != checked or time.monotonic() >= retry_at_s:
                 checked, is_complete = stamps, await self._check_small_files()
                 retry_at_s = float("inf") if is_complete else time.monotonic() + RETRY_S
             self._report()
             await asyncio.sleep(aligned_delay_s(POLL_S))
+
+    def _read_only_folder(self) -> str:
+        return str(next(filter(is_read_only, (self._state_dir, self._store_dir)), ""))
 
     def _full_folder(self) -> str:
         """The state directory may be on a disk of its own, which needs the reserve only if the
@@ -119,7 +123,7 @@ class SelfRepair:
     async def _check_small_files(self) -> bool:
         """Returns whether all possible repairs were made."""
         check = FileCheck(fix=True)
-        check.state(self._state_dir)  # not in a thread, because the event loop writes these files
+        await in_state_thread(check.state, self._state_dir)
         with contextlib.suppress(ModelError, OSError):  # the library reports an unreadable store
             await asyncio.to_thread(check.store, Store(self._store_dir))
             await self._replication.find_incomplete_encoders()
@@ -172,7 +176,7 @@ class SelfRepair:
             cancelled.set()
         if count:
             log.info("checked %d weight files: %d damaged", count, sum(map(len, damaged.values())))
-        self._replication.scrubbed(damaged)
+        await self._replication.scrubbed(damaged)
         await self._check_small_files()  # a card's own damage changes no file time
         if not self._read_only:
             await asyncio.to_thread(remove_leftovers, store, abandoned_transfers, LEFTOVER_S)

@@ -1,5 +1,6 @@
 """Maps between the lots of the open model and the blobs that hold their weights."""
 
+import asyncio
 from collections.abc import Iterable
 
 from coeld.ids import Lot
@@ -19,10 +20,10 @@ class BlobIndex:
         self.lots: dict[str, list[Lot]] = {}
         """Lists the lots whose weights each blob holds, by the blob's sha256."""
 
-    def use(self, model: ModelDemand) -> Manifest:
+    async def use(self, model: ModelDemand) -> Manifest:
         """Index `model`, unless that is done. Raises ModelError if its manifest is unreadable."""
         if self.manifest is None or self._model != model:
-            self.manifest = self._store.version(model.name, model.model)
+            self.manifest = await asyncio.to_thread(self._store.version, model.name, model.model)
             self._model = model
             self.lots = {}
             for lot in model.lots():
@@ -30,7 +31,7 @@ class BlobIndex:
                 self.lots.setdefault(ref.sha256, []).append(lot)
         return self.manifest
 
-    def blobs_of(self, model: ModelDemand, lots: Iterable[Lot]) -> list[BlobRef]:
+    async def blobs_of(self, model: ModelDemand, lots: Iterable[Lot]) -> list[BlobRef]:
         """Return the blob of each lot. Raises ModelError."""
-        experts = self.use(model).experts
+        experts = (await self.use(model)).experts
         return [experts[lot.layer][lot.expert] for lot in lots]

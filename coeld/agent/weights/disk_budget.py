@@ -3,9 +3,6 @@
 A device that loses a lot keeps its blobs and serves them to others. Copies are deleted only if the
 store has a budget: to make room for lots that were won, and when the store exceeds it.
 coeld.swarm.update.disk decides which may go.
-
-Scans of the store run in a thread. With thousands of blobs they can take a second, and the event
-loop must accept peers' connections within the call deadline.
 """
 
 import asyncio
@@ -17,6 +14,7 @@ from typing import Final
 
 from coeld.agent.weights.blob_index import BlobIndex
 from coeld.errors import DiskFull, ModelError, is_store_locked
+from coeld.host.disk_threads import entered, finish_in_thread
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store, free_bytes
 from coeld.swarm.update.disk import StoredBlob, Wanted
@@ -57,7 +55,7 @@ class DiskBudget:
         """Return the space that is available without deleting anything. Optional copies leave the
         reserve free twice, so that the weights which this device needs later still fit."""
         kept_bytes = self._store.reserve_bytes * (2 if optional else 1) + MARGIN_BYTES
-        free = free_bytes(self._store.root) - kept_bytes
+        free = await asyncio.to_thread(free_bytes, self._store.root) - kept_bytes
         if not self.limit_bytes:
             return free
         return min(free, self.limit_bytes - await asyncio.to_thread(self._store.used_bytes))
@@ -73,7 +71,7 @@ class DiskBudget:
                 if not is_store_locked(exc) or time.monotonic() >= until_s:
                     raise
             await asyncio.sleep(LOCK_POLL_S)
-        self._store.require_free(size_bytes + MARGIN_BYTES)
+        await asyncio.to_thread(self._store.require_free, size_bytes + MARGIN_BYTES)
 
     async def make_room(self, more_bytes: int) -> None:
         """Delete copies until that much fits the budget. Raises DiskFull if too few may go."""
@@ -110,16 +108,15 @@ class DiskBudget:
         return blobs, parts
 
     async def _delete(self, blobs: list[StoredBlob]) -> int:
-        """Delete in a thread, because a busy disk takes seconds and must not delay heartbeats.
-        Returns the bytes. Raises ModelError."""
+        """Return the bytes. Raises ModelError."""
         if not blobs:
             return 0
         names = [blob.sha256 for blob in blobs]
         self.deleting = frozenset(names)
         try:
-            with self._store.lock():
+            async with entered(self._store.lock):
                 for at in range(0, len(names), DELETE_BATCH):
-                    await asyncio.to_thread(self._store.delete, names[at : at + DELETE_BATCH])
+                    await finish_in_thread(self._store.delete, names[at : at + DELETE_BATCH])
         finally:
             self.deleting = frozenset()
         size = sum(blob.bytes for blob in blobs)

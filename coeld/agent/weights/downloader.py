@@ -1,5 +1,6 @@
 """Downloads one model's blobs from the devices that hold them, within the disk's budget."""
 
+import asyncio
 import logging
 import math
 import time
@@ -9,7 +10,7 @@ from typing import Final, NamedTuple
 
 from coeld.agent.http_client import HttpPeer
 from coeld.agent.weights.disk_budget import DiskBudget
-from coeld.agent.weights.exchange import fetch, fetch_manifest
+from coeld.agent.weights.exchange import fetch, fetch_manifest, lacking
 from coeld.agent.weights.rate import Rate
 from coeld.ids import ModelHash
 from coeld.store.manifest import Manifest, parse_manifest
@@ -83,11 +84,9 @@ class Downloader:
     def _done_bytes(self, download: _Download) -> int:
         return min(download.size_bytes, self.rate.taken_bytes - download.taken_before_bytes)
 
-    def missing(self, refs: Iterable[BlobRef]) -> list[BlobRef]:
+    async def missing(self, refs: Iterable[BlobRef]) -> list[BlobRef]:
         """Return the blobs that the store lacks or is deleting, each once."""
-        deleting = self._budget.deleting
-        lacking = (ref for ref in refs if ref.sha256 in deleting or not self._store.has(ref))
-        return list({ref.sha256: ref for ref in lacking}.values())
+        return await asyncio.to_thread(lacking, self._store, refs, self._budget.deleting)
 
     async def manifest(self, model: ModelHash) -> Manifest:
         """Fetch the manifest of that version. Raises FetchFailed."""

@@ -17,10 +17,19 @@ import contextlib
 import fcntl
 import os
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Container,
+    Generator,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import BinaryIO, Final, TypeVar
 
 from starlette.applications import Starlette
 from starlette.requests import Request
@@ -31,6 +40,7 @@ from starlette.types import Receive, Scope, Send
 from coeld.agent.http_client import HttpConnection, HttpPeer, request
 from coeld.agent.weights.rate import Rate
 from coeld.errors import BadModelFile, DiskFull, FetchFailed, ModelError, UnknownModel
+from coeld.host.disk_threads import entered, finish_in_thread
 from coeld.ids import ModelHash
 from coeld.state_files import FILE_BYTES_MAX
 from coeld.store.checksums import ChecksumWriter
@@ -50,11 +60,15 @@ STREAMS: Final = 3
 STREAMS_MAX: Final = 12
 """This limit on all connections bounds buffer memory; but every holder gets one."""
 ATTEMPTS_MAX: Final = 5
-"""A fetch gives up after this many rounds in which a connection has failed."""
+"""A fetch gives up after this many rounds in which a connection has failed. Their time limits
+add up to DISK_STALL_S, so a holder whose disk stalls is waited for, unless others can send."""
+READERS_MAX: Final = 8
+"""The server has this many threads. During a stall, each repeated request would take one more."""
 PAUSE_S: Final = 0.1
 """The pause between rounds doubles with every failure."""
 NAME: Final = re.compile(r"[0-9a-f]{64}")
 RANGE: Final = re.compile(r"bytes=(\d{1,15})-")
+T = TypeVar("T")
 M = TypeVar("M", bound=AnyManifest)
 
 
@@ -63,6 +77,7 @@ class BlobServer:
 
     def __init__(self, store: Store, rate: Rate) -> None:
         self._store, self.rate = store, rate
+        self._readers = asyncio.Semaphore(READERS_MAX)
         self.app = Starlette(
             routes=[
                 Route("/blobs/{name}", self._blob, methods=["GET"]),
@@ -73,7 +88,8 @@ class BlobServer:
     async def _manifest(self, request: Request) -> Response:
         wanted = ModelHash(request.path_params["name"])
         name = request.query_params.get("name", "")
-        return await asyncio.to_thread(self._read_manifest, wanted, name)
+        async with self._readers:
+            return await asyncio.to_thread(self._read_manifest, wanted, name)
 
     def _read_manifest(self, wanted: ModelHash, preferred: str) -> Response:
         """Prefer the name that was asked for, since one model may be installed under several."""
@@ -90,11 +106,9 @@ class BlobServer:
         name = request.path_params["name"]
         if not NAME.fullmatch(name):
             return PlainTextResponse("not the name of a blob", 404)
-        path = self._store.blob_path(BlobRef(name, 0, {}))
         try:
-            if not path.exists():
-                path = Encoders(self._store).find_file(name) or path
-            size = path.stat().st_size
+            async with self._readers:
+                path, size = await asyncio.to_thread(self._find_blob, name)
         except OSError:
             return PlainTextResponse("no such blob here", 404)
         asked = RANGE.fullmatch(request.headers.get("range", ""))
@@ -107,20 +121,31 @@ class BlobServer:
         pieces = self._pieces(request, path, range(start, size))
         return _BlobResponse(pieces, 206 if asked else 200, headers, "application/octet-stream")
 
+    def _find_blob(self, name: str) -> tuple[Path, int]:
+        """Return its path and its size. Raises OSError."""
+        path = self._store.blob_path(BlobRef(name, 0, {}))
+        if not path.exists():
+            path = Encoders(self._store).find_file(name) or path
+        return path, path.stat().st_size
+
     async def _pieces(self, request: Request, path: Path, rest: range) -> AsyncIterator[bytes]:
-        """Yield the rest of a blob, until the caller hangs up. A disk may be slow: read in a
-        thread."""
-        with path.open("rb") as file:
-            file.seek(rest.start)
+        """Yield the rest of a blob, until the caller hangs up."""
+        chunks, is_read = _chunks(path, rest), False
+        try:
             for offset in rest[::CHUNK_BYTES]:
                 if offset > rest.start and await request.is_disconnected():
                     return
-                chunk = await asyncio.to_thread(file.read, CHUNK_BYTES)
+                async with self._readers:
+                    chunk = await finish_in_thread(chunks.__next__)
                 step = PIECE_BYTES if self.rate.bytes_per_s else CHUNK_BYTES
                 for at in range(0, len(chunk), step):
                     piece = chunk[at : at + step]
                     await self.rate.take(len(piece))
                     yield piece
+            is_read = True
+        finally:
+            if not is_read:
+                await finish_in_thread(chunks.close)
 
 
 class _BlobResponse(StreamingResponse):
@@ -129,6 +154,11 @@ class _BlobResponse(StreamingResponse):
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         await self.stream_response(send)
+
+
+def lacking(store: Store, refs: Iterable[BlobRef], deleting: Container[str] = ()) -> list[BlobRef]:
+    """Return the blobs that the store lacks or is deleting, each once. Call it in a thread."""
+    return [*{r.sha256: r for r in refs if r.sha256 in deleting or not store.has(r)}.values()]
 
 
 async def fetch_manifest(
@@ -161,9 +191,9 @@ async def fetch(
     Raises FetchFailed when some blob cannot be had from anybody (what has arrived is kept, and
     continued by the next call); DiskFull.
     """
-    wanted = {ref.sha256: ref for ref in refs if not store.has(ref)}
-    store.create()
-    work = _FetchQueue(store, rate, [*wanted.values()], preempted)
+    wanted = await asyncio.to_thread(lacking, store, refs)
+    await asyncio.to_thread(store.create)
+    work = _FetchQueue(store, rate, [*wanted], preempted)
     full = None
     try:
         await work.run([*dict.fromkeys(holders)])
@@ -171,8 +201,8 @@ async def fetch(
         full = group.exceptions[0]
     if full:
         raise full  # within `except*`, Debian 12's Python 3.11.2 would wrap it in a group
-    missing = [ref for ref in wanted.values() if not store.has(ref)]
-    if missing and not preempted():
+    missing = await asyncio.to_thread(lacking, store, wanted)
+    if missing and not work.was_preempted:
         reasons = "; ".join(work.reasons.values()) or "no device is known that has them"
         raise FetchFailed(
             f"{len(missing)} of {len(wanted)} blobs could not be fetched ({reasons}), such as "
@@ -193,6 +223,7 @@ class _FetchQueue:
     refused: set[tuple[HttpPeer, str]] = field(default_factory=set)
     """Records which holder lacks which blob."""
     reasons: dict[HttpPeer, str] = field(default_factory=dict)
+    was_preempted: bool = False
 
     async def run(self, holders: Sequence[HttpPeer]) -> None:
         """Fetch until no holder is left to ask, or connections have failed in ATTEMPTS_MAX
@@ -219,7 +250,8 @@ class _FetchQueue:
 
     def next_for(self, holder: HttpPeer) -> BlobRef | None:
         """Return a blob that this holder may have."""
-        if self.preempted():
+        self.was_preempted |= self.preempted()
+        if self.was_preempted:
             return None
         return next((r for r in self.waiting if (holder, r.sha256) not in self.refused), None)
 
@@ -245,35 +277,39 @@ class _FetchQueue:
 
     async def _fetch_blob(self, ref: BlobRef, connection: HttpConnection) -> None:
         """Continue or begin one blob, check it, and give it its name."""
-        if self.store.has(ref):
-            return
         part = self.store.partial / f"{ref.sha256}.part"
-        with disk_errors(part), part.open("a+b") as file:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # another daemon may share this store
-            if not part.exists() or part.stat().st_ino != os.fstat(file.fileno()).st_ino:
-                raise BlockingIOError("another daemon has just finished this blob")
+
+        def keep(blob: ChecksumWriter) -> None:
+            blob.seal()
+            part.replace(self.store.blob_path(ref))
+
+        async with entered(
+            lambda: contextlib.nullcontext() if self.store.has(ref) else _locked(part)
+        ) as file:
+            if file is None:
+                return
             partial_bytes = file.tell()  # if these are damaged, the second pass starts from 0
             for offset in (partial_bytes, 0) if 0 < partial_bytes <= ref.bytes else (0,):
-                file.truncate(file.seek(offset))
-                blob = (
-                    await asyncio.to_thread(ChecksumWriter, file)
-                    if offset
-                    else ChecksumWriter(file)
-                )
+                if partial_bytes:
+                    blob = await _write(part, partial(_continued, file, offset))
+                else:  # an empty file needs no disk, and each call in a thread costs time
+                    blob = ChecksumWriter(file)
                 if offset < ref.bytes:
-                    await self._receive(ref, offset, blob, connection)
+                    await self._receive(ref, part, offset, blob, connection)
                 if blob.sha256 == ref.sha256:
-                    await asyncio.to_thread(blob.seal)
-                    part.replace(self.store.blob_path(ref))
+                    await _write(part, partial(keep, blob))
                     return
-            file.truncate(0)
+            await _write(part, partial(file.truncate, 0))
             raise FetchFailed(f"it sent a damaged blob {ref.sha256}")
 
     async def _receive(
-        self, ref: BlobRef, offset: int, blob: ChecksumWriter, connection: HttpConnection
+        self,
+        ref: BlobRef,
+        part: Path,
+        offset: int,
+        blob: ChecksumWriter,
+        connection: HttpConnection,
     ) -> None:
-        """Writes in a thread: a disk that is slower than the link must not delay heartbeats."""
-
         def write(piece: memoryview, left_bytes: int) -> None:
             self.store.require_free(left_bytes)  # other writers share the disk
             blob.write(piece)
@@ -283,6 +319,36 @@ class _FetchQueue:
             piece = await connection.read(WINDOW_BYTES if self.rate.bytes_per_s else CHUNK_BYTES)
             if not piece:
                 raise ConnectionError("its blob is shorter than it should be")
-            await asyncio.to_thread(write, piece, ref.bytes - offset)
+            await _write(part, partial(write, piece, ref.bytes - offset))
             await self.rate.take(len(piece))
             offset += len(piece)
+
+
+def _chunks(path: Path, rest: range) -> Generator[bytes, None, None]:
+    """Read the rest of a file. It is closed before the last chunk, which saves a call."""
+    with path.open("rb") as file:
+        file.seek(rest.start)
+        for _ in rest[CHUNK_BYTES::CHUNK_BYTES]:
+            yield file.read(CHUNK_BYTES)
+        last = file.read(CHUNK_BYTES)
+    yield last
+
+
+@contextlib.contextmanager
+def _locked(part: Path) -> Iterator[BinaryIO]:
+    """Open a partial blob for appending. Raises OSError, DiskFull."""
+    with disk_errors(part), part.open("a+b") as file:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # another daemon may share this store
+        if not part.exists() or part.stat().st_ino != os.fstat(file.fileno()).st_ino:
+            raise BlockingIOError("another daemon has just finished this blob")
+        yield file
+
+
+def _continued(file: BinaryIO, offset: int) -> ChecksumWriter:
+    file.truncate(file.seek(offset))
+    return ChecksumWriter(file)
+
+
+async def _write(part: Path, call: Callable[[], T]) -> T:
+    """Change an open partial blob in a thread. Raises OSError, DiskFull."""
+    return await finish_in_thread(disk_errors(part)(call))

@@ -31,13 +31,15 @@ from coeld.agent.weights.rate import Rate
 from coeld.agent.weights.table_sync import TableSync
 from coeld.agent.weights.upgrade import Upgrader
 from coeld.errors import CoeldError, DiskFull, FetchFailed, ModelError
-from coeld.ids import Lot, ModelHash
+from coeld.host.disk_threads import Refresher
+from coeld.ids import Lot
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotForm
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from coeld.swarm.events import LoadFailed, SlotEvent, TableChecked
 from coeld.swarm.update.disk import Wanted
+from coeld.wire.health import DISK_STALL_S
 from coeld.wire.status import NextVersionStatus, WeightsStatus
 
 POLL_S: Final = 1.0
@@ -47,7 +49,7 @@ PARTIAL_LOAD_S: Final = 3.0
 progress, so an answer that needs them waits beyond `engine.patience_s`."""
 RETRY_S: Final = 5.0
 """A background job that has failed pauses this long."""
-PATIENCE_S: Final = 30.0
+PATIENCE_S: Final = DISK_STALL_S
 """A job that keeps failing for this long is reported to the node as failed."""
 COLLECT_S: Final = 10.0
 """The store is checked this often for exceeding its budget, and for missing copies."""
@@ -73,6 +75,7 @@ class _JobState:
 
 @dataclass(slots=True, eq=False)
 class _LoadOrder:
+    model: ModelDemand
     lots: tuple[Lot, ...]
     """The lots that the engine has not been told to load yet."""
     form: LotForm
@@ -101,13 +104,18 @@ class ModelSync:
         self._wanted = wanted
         self._load = load
         self._emit = emit
+        self._new_orders: deque[_LoadOrder] = deque()
+        """It is not known yet whether the blobs of these orders are here."""
         self._orders: deque[_LoadOrder] = deque()
-        self._ordered = asyncio.Event()
+        """These orders need a download."""
+        self._received, self._ordered = asyncio.Event(), asyncio.Event()
+        self._missing_blobs = 0
+        self.missing_count = Refresher(self._count_missing)
         self._jobs: dict[_SyncJob, _JobState] = {}
         self._index = BlobIndex(store)
         self.budget = DiskBudget(store, self._index, disk_bytes, wanted)
         self._downloader = Downloader(
-            store, name, incoming, self.budget, holders, preempted=lambda: bool(self._orders)
+            store, name, incoming, self.budget, holders, preempted=self._has_orders
         )
         self._upgrader = Upgrader(store, self._downloader, releases, wanted, emit)
         self._table = TableSync(store, self._downloader, self.budget)
@@ -123,9 +131,8 @@ class ModelSync:
         return self._error_of(_SyncJob.FIND_MODEL)
 
     def status(self) -> WeightsStatus:
-        manifest = self._index.manifest
+        """`missing_blobs` is as `missing_count` has last found it."""
         target = self._upgrader.target
-        blobs = {ref.sha256 for ref in manifest.blobs()} if manifest else set()
         return WeightsStatus(
             fetching=self.fetching,
             download=self._downloader.status(),
@@ -133,7 +140,7 @@ class ModelSync:
             next=NextVersionStatus(
                 version=target.version if target else None, trouble=self._error_of(_SyncJob.UPGRADE)
             ),
-            missing_blobs=len(blobs - self._store.blob_names()),
+            missing_blobs=self._missing_blobs,
             fetched_bytes=self._downloader.rate.taken_bytes,
         )
 
@@ -142,15 +149,12 @@ class ModelSync:
     ) -> None:
         """Have these lots loaded in that form as their blobs arrive. If all are here already, they
         do not wait for earlier orders."""
-        with contextlib.suppress(ModelError):  # `_next_order` meets it again, and reports it
-            if not self._downloader.missing(self._index.blobs_of(model, lots)):
-                self._load(lots, form)
-                return
-        self._orders.append(_LoadOrder(lots, form))
-        self._ordered.set()
+        self._new_orders.append(_LoadOrder(model, lots, form))
+        self._received.set()
 
     def forget(self) -> None:
         """Drop the load orders, because the engine has gone."""
+        self._new_orders.clear()
         self._orders.clear()
 
     def discard_if_removed(self) -> None:
@@ -171,12 +175,47 @@ class ModelSync:
     ) -> None:
         """Work until cancelled. `model` returns what the engine has open, or None; `fetched` is
         called when it may have become possible to open it."""
+        await run_until(self._check_orders(), self._work(model, fetched))
+
+    def _has_orders(self) -> bool:
+        return bool(self._new_orders or self._orders)
+
+    def _count_missing(self) -> None:
+        if manifest := self._index.manifest:
+            with contextlib.suppress(OSError):  # the library reports an unreadable store
+                blobs = {ref.sha256 for ref in manifest.blobs()}
+                self._missing_blobs = len(blobs - self._store.blob_names())
+
+    async def _check_orders(self) -> None:
+        """Load each new order whose blobs are here, and queue the others, until cancelled."""
+        while True:
+            while self._new_orders:
+                order, is_here = self._new_orders[0], False
+                with contextlib.suppress(ModelError, OSError):  # `_next_order` meets and reports it
+                    blobs = await self._index.blobs_of(order.model, order.lots)
+                    is_here = not await self._downloader.missing(blobs)
+                if order not in self._new_orders:  # `forget` has dropped it
+                    continue
+                self._new_orders.popleft()
+                if is_here:
+                    self._load(order.lots, order.form)
+                else:
+                    self._orders.append(order)
+                    self._ordered.set()
+            self._received.clear()
+            await self._received.wait()
+
+    async def _work(
+        self, model: Callable[[], ModelDemand | None], fetched: Callable[[], object]
+    ) -> None:
         while True:
             self._ordered.clear()
             opened = model()
             if opened is not None:
                 self._jobs.pop(_SyncJob.FIND_MODEL, None)
-                self._report_table(opened)
+                await self._report_table(opened)
+                if model() is not opened:
+                    continue
             if opened is None:
                 await self._attempt(_SyncJob.FIND_MODEL, None)
                 fetched()
@@ -187,17 +226,17 @@ class ModelSync:
                 continue
             await wait_at_most(self._ordered, aligned_delay_s(POLL_S))
 
-    def _report_table(self, model: ModelDemand) -> None:
+    async def _report_table(self, model: ModelDemand) -> None:
         """Report which parts are here. The engine deletes those that it finds damaged."""
         with contextlib.suppress(ModelError, OSError):  # the jobs meet it again, and report it
-            if holding := self._table.holding(self._index.use(model)):
+            if holding := await self._table.holding(await self._index.use(model)):
                 self._emit(TableChecked(model.model, holding))
 
     async def _next_order(self, model: ModelDemand) -> None:
         """Fetch and load the first order's lots. `forget` may drop the order meanwhile."""
         order = self._orders[0]
         try:
-            missing = self._downloader.missing(self._index.blobs_of(model, order.lots))
+            missing = await self._downloader.missing(await self._index.blobs_of(model, order.lots))
             download = self._downloader.fetch(missing, model.model, f"{len(missing)} experts")
             await run_until(self._load_arrived(model, order), download)
         except (CoeldError, OSError) as exc:
@@ -212,8 +251,10 @@ class ModelSync:
         """Load the order's lots as their blobs arrive, until cancelled."""
         while True:
             await asyncio.sleep(PARTIAL_LOAD_S)
-            blobs = zip(order.lots, self._index.blobs_of(model, order.lots), strict=True)
-            arrived = [lot for lot, blob in blobs if not self._downloader.missing([blob])]
+            blobs = await self._index.blobs_of(model, order.lots)
+            missing = {ref.sha256 for ref in await self._downloader.missing(blobs)}
+            pairs = zip(order.lots, blobs, strict=True)
+            arrived = [lot for lot, blob in pairs if blob.sha256 not in missing]
             if 0 < len(arrived) < len(order.lots) and order in self._orders:
                 self._load(arrived, order.form)
                 order.lots = tuple(sorted({*order.lots} - {*arrived}))
@@ -251,7 +292,7 @@ class ModelSync:
             return False
         assert opened is not None
         if job is _SyncJob.COLLECT:
-            self._index.use(opened)
+            await self._index.use(opened)
             await self.budget.make_room(0)
             return False
         if job is _SyncJob.UPGRADE:
@@ -278,12 +319,12 @@ class ModelSync:
     async def _copy(self, model: ModelDemand) -> bool:
         """Fetch more of the open model: first this device's share, so that fetching overlaps with
         loading, then its standby, the n-gram table, and what only one other device serves."""
-        if not self._store.changed(model.name):  # it was removed here, and is open elsewhere
-            return False
-        manifest = self._index.use(model)
+        if not await asyncio.to_thread(self._store.changed, model.name):
+            return False  # it was removed here, and is open elsewhere
+        manifest = await self._index.use(model)
         lots_of = self._index.lots
         blobs = manifest.blobs()
-        rest = await asyncio.to_thread(self._downloader.missing, blobs)
+        rest = await self._downloader.missing(blobs)
         if not rest:
             return False
         await self._table.measure_room(manifest)
@@ -295,7 +336,7 @@ class ModelSync:
                 return await self._downloader.fetch_optional(manifest, own)
         if not wanted.settled:
             return False
-        if self._table.missing(manifest):  # spare experts would take the room that it may need
+        if await self._table.missing(manifest):  # spare experts would take the room it may need
             return await self._table.fetch(manifest, wanted.table)
         copies = {sha256: wanted.copies(lots) for sha256, lots in lots_of.items()}
         if 0 < self.budget.limit_bytes < sum(ref.bytes for ref in blobs):
@@ -308,8 +349,8 @@ class ModelSync:
         """Install the version that most devices have. For an installed model, fetch what it cannot
         be opened without, since the engine removes damaged blobs."""
         name = self._name
-        if name in self._store.names():
-            for manifest in (await self._read_versions()).values():
+        if name in await asyncio.to_thread(self._store.names):
+            for manifest in await asyncio.to_thread(self._store.versions, name):
                 await self._fetch_trunk(manifest)
             return
         counts = Counter(release.model for release, _ in self._holders(name))
@@ -322,16 +363,8 @@ class ModelSync:
         await self._fetch_trunk(manifest)
         await asyncio.to_thread(adopt, self._store.view(), manifest)
         log.info("%s was fetched from the swarm", manifest.name)
-        await self._read_versions()
-
-    async def _read_versions(self) -> dict[ModelHash, Manifest]:
-        """Parse and hash the manifests in a thread, so that the event loop finds both cached. For a
-        large model that takes seconds, in which the device would send no heartbeat."""
-        return await asyncio.to_thread(
-            lambda: {manifest.hash: manifest for manifest in self._store.versions(self._name)}
-        )
 
     async def _fetch_trunk(self, manifest: Manifest) -> None:
-        missing = self._downloader.missing(manifest.trunk_blobs() + manifest.text_blobs())
+        missing = await self._downloader.missing(manifest.trunk_blobs() + manifest.text_blobs())
         what = f"{manifest.name}: the shared weights"
         await self._downloader.fetch(missing, manifest.hash, what)

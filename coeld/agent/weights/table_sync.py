@@ -3,6 +3,8 @@
 coeld.swarm.update.table_parts decides which parts that is.
 """
 
+import asyncio
+
 from coeld.agent.weights.disk_budget import DiskBudget
 from coeld.agent.weights.downloader import Downloader, first_batch
 from coeld.sizing.lot_sets import to_bytes
@@ -20,16 +22,18 @@ class TableSync:
         self._room = 1
         """The disk had room for this many more parts when it was last measured."""
 
-    def missing(self, manifest: Manifest) -> list[int]:
+    async def missing(self, manifest: Manifest) -> list[int]:
         """Return the parts that this disk lacks."""
-        parts = manifest.ngram_table.parts if manifest.ngram_table else ()
-        return [at for at, ref in enumerate(parts) if not self._store.has(ref)]
+        if (table := manifest.ngram_table) is None:
+            return []
+        lacking = (at for at, ref in enumerate(table.parts) if not self._store.has(ref))
+        return await asyncio.to_thread(list, lacking)
 
-    def holding(self, manifest: Manifest) -> TableHolding | None:
+    async def holding(self, manifest: Manifest) -> TableHolding | None:
         """Return what this device advertises about the table."""
         if (table := manifest.ngram_table) is None:
             return None
-        held = (1 << len(table.parts)) - 1 - sum(1 << at for at in self.missing(manifest))
+        held = (1 << len(table.parts)) - 1 - sum(1 << at for at in await self.missing(manifest))
         return TableHolding(len(table.parts), table.parts[0].bytes, to_bytes(held), self._room < 1)
 
     async def measure_room(self, manifest: Manifest) -> None:
@@ -40,7 +44,8 @@ class TableSync:
     async def fetch(self, manifest: Manifest, copies: TableCopies) -> bool:
         """Fetch a batch of parts into the measured room, or return False if none is wanted. Raises
         FetchFailed, DiskFull."""
-        table, wanted = manifest.ngram_table, copies.to_fetch(self.missing(manifest), self._room)
+        table = manifest.ngram_table
+        wanted = copies.to_fetch(await self.missing(manifest), self._room)
         if table is None or not wanted:
             return False
         batch = first_batch(table.parts[at] for at in wanted)

@@ -58,6 +58,10 @@ class Transfers:
         """Return the disk space that is available for optional copies. Raises OSError."""
         return await self.syncs[0].budget.room_bytes()
 
+    async def count_missing(self, slot: int) -> None:
+        """Prepare `status`. It returns soon, also if the disk stalls."""
+        await self.syncs[slot].missing_count.refresh()
+
     def status(self, slot: int) -> WeightsStatus:
         status = self.syncs[slot].status()
         status.deleted_bytes = sum(sync.budget.deleted_bytes for sync in self.syncs)

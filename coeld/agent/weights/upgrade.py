@@ -46,6 +46,8 @@ class Upgrader:
         self._installed: Manifest | None = None
         """Caches the newest version in the local store, which was read at `_store_state`."""
         self._store_state: tuple[object, ...] = ()
+        self._retired_at: tuple[object, ...] | None = None
+        """The store had no older versions at this `_store_state`."""
         self.target: Release | None = None
         """This version is newer than the open one. Its manifest may still be missing."""
         self._target_manifest: Manifest | None = None
@@ -59,7 +61,7 @@ class Upgrader:
         current = release_of(opened)
         manifest = self._target_manifest = await self._newest(opened.name, current)
         if manifest is None:
-            self._remove_older(opened.name, current)
+            await self._remove_older(opened.name, current)
             return False
         if self._reported == (current, manifest.release, RolloutProgress.READY):
             return False
@@ -68,13 +70,13 @@ class Upgrader:
             self._report(opened, manifest.release, RolloutProgress.FETCHING)
         what = f"version {manifest.version} of {manifest.name}"
         downloader = self._downloader
-        if missing := downloader.missing(self._needed(manifest)):
+        if missing := await downloader.missing(self._needed(manifest)):
             parts = f"{len(missing)} parts of {what}"
             await downloader.fetch(first_batch(missing), manifest.hash, parts, background=True)
             return True
         if manifest is not self._installed:
             await asyncio.to_thread(adopt, self._store.view(), manifest)
-        rest = await asyncio.to_thread(downloader.missing, manifest.blobs())
+        rest = await downloader.missing(manifest.blobs())
         with contextlib.suppress(FetchFailed):  # perhaps no device has all of it
             if await downloader.fetch_optional(manifest, rest):
                 return True
@@ -111,8 +113,8 @@ class Upgrader:
 
     async def _newest(self, name: str, current: Release) -> Manifest | None:
         """Set `target` and return its manifest, or None if the open version is the newest."""
+        changed = await asyncio.to_thread(self._store.changed, name)
         self.target = None
-        changed = self._store.changed(name)
         if not changed:  # the model was removed from the store, and is still served
             return None
         if (name, *changed) != self._store_state:
@@ -134,10 +136,14 @@ class Upgrader:
             raise FetchFailed(f"the fetched manifest is not version {newest.version} of {name}")
         return manifest
 
-    def _remove_older(self, name: str, current: Release) -> None:
+    async def _remove_older(self, name: str, current: Release) -> None:
         """Remove older versions once no device has one open."""
         in_use = any(release < current for release, _ in self._releases(name))
-        if not in_use and self._store.retire(name):
+        if in_use or self._retired_at == self._store_state:
+            return
+        had_older = await asyncio.to_thread(self._store.view().retire, name)
+        self._retired_at = self._store_state
+        if had_older:
             log.info(
                 "version %d of %s is open everywhere: deleting older ones", current.version, name
             )

@@ -36,5 +36,6 @@ def leave_alone(arguments: argparse.Namespace) -> str:
             )
         if key is None:
             raise BadRequest("this device is in no swarm that it could leave.")
-        unattended.leave(folder, replica, Roster(folder))
+        unattended.leave(folder, replica)
+        Roster(folder).clear()
     return key.name

@@ -84,33 +84,19 @@ class Keys:
         if not (name.isprintable() and 0 < len(name.strip()) <= NAME_CHARS_MAX):
             text = f"The name of a key has 1 to {NAME_CHARS_MAX} printable characters."
             raise BadRequest(text, "name")
-        if name in self.names:
-            raise BadRequest(
-                f"There is a key {name!r}. Remove it first, or take a new name.", "name"
-            )
-        if len(self.names) >= KEYS_MAX:
-            raise BadRequest(f"There are {KEYS_MAX} keys. Remove some first.", "name")
         key = PREFIX + secrets.token_urlsafe(32)
-        replica, row = self._replica, ApiKeyRow(name, right + _hash(key))
+        row = ApiKeyRow(name, right + _hash(key))
         with _saving():
-            if replica.key is None or self.lockout:
-                replica.add_local_key(name, row.hash)
-                return key
-            replica.commit(with_rows(replica.table, SharedTable(api_keys=(row,))))
-        await self._share()
+            is_shared = await self._replica.change(lambda draft: Keys(draft, self._share)._add(row))
+        if is_shared:
+            await self._share()
         return key
 
     async def remove(self, name: str) -> list[str]:
         """Revoke all keys of that name at once: devices that were apart may each have made one.
         Return the members that still accept it. Raises CoeldError."""
-        rows = [*self._local_rows(), *valid_keys(self._replica.table)]
-        if not any(row.name == name for row in rows):
-            known = ", ".join(sorted({row.name for row in rows})) or "none"
-            raise BadRequest(f"There is no key {name!r}. Known: {known}.", "name")
-        with _saving():  # the table also has the local keys of devices that are locked out
-            self._replica.revoke(
-                r for r in (*rows, *self._replica.table.api_keys) if r.name == name
-            )
+        with _saving():
+            await self._replica.change(lambda draft: Keys(draft, self._share)._revoke(name))
         return await self._share() if self._replica.key else []
 
     def opens(self, key: str) -> bool:
@@ -126,6 +112,30 @@ class Keys:
     def has_tenant(self, tenant: int) -> bool:
         """Return whether a valid key has this `tenant_of`."""
         return any(_tenant(kept.rpartition(":")[2]) == tenant for _, kept in self._valid())
+
+    def _add(self, row: ApiKeyRow) -> bool:
+        """Save a key, and return whether it is the swarm's. Raises BadRequest, OSError."""
+        if row.name in self.names:
+            raise BadRequest(
+                f"There is a key {row.name!r}. Remove it first, or take a new name.", "name"
+            )
+        if len(self.names) >= KEYS_MAX:
+            raise BadRequest(f"There are {KEYS_MAX} keys. Remove some first.", "name")
+        replica = self._replica
+        if replica.key is None or self.lockout:
+            replica.add_local_key(row.name, row.hash)
+            return False
+        replica.commit(with_rows(replica.table, SharedTable(api_keys=(row,))))
+        return True
+
+    def _revoke(self, name: str) -> None:
+        """Raises BadRequest, OSError."""
+        rows = [*self._local_rows(), *valid_keys(self._replica.table)]
+        if not any(row.name == name for row in rows):
+            known = ", ".join(sorted({row.name for row in rows})) or "none"
+            raise BadRequest(f"There is no key {name!r}. Known: {known}.", "name")
+        rows += self._replica.table.api_keys  # it has the local keys of devices that are locked out
+        self._replica.revoke(row for row in rows if row.name == name)
 
     def _holds(self, given: str) -> bool:
         return sum(hmac.compare_digest(given, kept) for _, kept in self._valid()) > 0

@@ -7,6 +7,7 @@ The page may connect only to its own origin. To fail over, it loads /page/member
 frame that may connect only to that URL, and only if a present member serves its API there.
 """
 
+import asyncio
 import re
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -14,7 +15,7 @@ from typing import Final
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import FileResponse, HTMLResponse, PlainTextResponse, Response
+from starlette.responses import HTMLResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
 FILES: Final = {path.name: path for path in (Path(__file__).parents[2] / "page").iterdir()}
@@ -52,7 +53,7 @@ def routes(origins: Iterable[str], member_urls: Callable[[], Iterable[str | None
         origin = f"http://{request.headers.get('host', '')}"
         frame = f"{origin}{MEMBER_PATH}" if ORIGIN.fullmatch(origin) else "'none'"
         headers = _headers(f"{POLICY}; frame-src {frame}", framers or ["'none'"])
-        return FileResponse(path, headers=headers, media_type=TYPES[path.suffix])
+        return Response(await asyncio.to_thread(path.read_bytes), 200, headers, TYPES[path.suffix])
 
     async def member(request: Request) -> Response:
         url, ancestors = request.query_params.get("url", ""), ["'self'", *framers]

@@ -17,6 +17,7 @@ from coeld.agent.api.openai.request import read
 from coeld.agent.api.server.keys import Keys
 from coeld.errors import BadRequest
 from coeld.host.address import is_scoped, local_addresses, parse_ip
+from coeld.host.disk_threads import import_in_thread
 from coeld.settings.network import joined_address
 
 URL_CHARS_MAX: Final = 300
@@ -30,7 +31,8 @@ class PairBody(Struct):
 
 async def serve_pairing(keys: Keys, request: Request) -> Response:
     """The gate lets only owner keys pass. `qr` has a row of "0" and "1" for each row of modules."""
-    import segno  # rarely needed
+    await import_in_thread("segno")  # rarely needed
+    import segno
 
     wanted = read(await body_of(request), PairBody)
     page = wanted.page

@@ -7,6 +7,7 @@ from starlette.routing import Route
 
 from coeld.agent.api.server.local import local_route
 from coeld.errors import BadRequest
+from coeld.host.disk_threads import in_state_thread
 from coeld.host.pause import MINUTES_MAX, Pause
 
 
@@ -15,11 +16,11 @@ def routes(pause: Pause) -> list[Route]:
         minutes = body.get("minutes")
         if minutes is not None and not (type(minutes) is int and 1 <= minutes <= MINUTES_MAX):
             raise BadRequest(f"minutes must be a whole number from 1 to {MINUTES_MAX}.", "minutes")
-        pause.begin(minutes)
+        await in_state_thread(pause.begin, minutes)
         return structs.asdict(pause.status())
 
     async def end(_: Any) -> dict[str, Any]:
-        pause.end()
+        await in_state_thread(pause.end)
         return structs.asdict(pause.status())
 
     return [local_route("/pause", begin), local_route("/resume", end)]

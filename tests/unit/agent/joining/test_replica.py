@@ -4,8 +4,10 @@
 nothing. The spare copies were identical, and are made here.
 """
 
+import asyncio
 import json
 import shutil
+import threading
 from pathlib import Path
 
 import pytest
@@ -16,11 +18,13 @@ from coeld.agent.api.server.keys import Keys
 from coeld.agent.joining.roster import Roster
 from coeld.agent.repair.file_check import FileCheck
 from coeld.agent.replica import Replica
+from coeld.host.disk_threads import queue_state_write
 from coeld.host.pause import Pause
 from coeld.host.state_dir import Identity
 from coeld.host.versioned import read_versioned
 from coeld.store.store import Store
 from coeld.swarm.update.key_changes import with_removal
+from coeld.swarm.update.replication import with_revoked
 from coeld.trust.swarm_key import new_key
 from coeld.wire.defaults import Defaults
 from coeld.wire.shared_table import local_key_row
@@ -110,3 +114,33 @@ def test_leaving_deletes_every_copy_of_the_key(state: Path) -> None:
         state_files.keep(state / name)
     replica.replace_key(None)
     assert [path for path in files_in(state) if key in path.read_text()] == []
+
+
+def test_what_arrives_while_a_command_waits_for_the_disk_holds_at_once_and_both_are_saved(
+    state: Path, monkeypatch
+) -> None:
+    replica, write = Replica(state, queue_state_write), state_files.write
+    keys, began, disk = (
+        Keys(replica, lambda: asyncio.sleep(0, [])),
+        threading.Event(),
+        threading.Event(),
+    )
+
+    def stalled(*arguments) -> None:
+        began.set()
+        assert disk.wait(20)
+        write(*arguments)
+
+    async def main() -> None:
+        async with asyncio.TaskGroup() as group:
+            for name in "one", "two":
+                group.create_task(keys.add(name))
+            await asyncio.to_thread(began.wait, 20)
+            revoked = {row.id for row in replica.table.api_keys if row.name == "webui"}
+            replica.accept(with_revoked(replica.table, revoked))
+            assert keys.names == ["local", "owner"]
+            disk.set()
+
+    monkeypatch.setattr(state_files, "write", stalled)
+    asyncio.run(main())
+    assert keys.names == Keys(Replica(state), None).names == ["local", "one", "owner", "two"]

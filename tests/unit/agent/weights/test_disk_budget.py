@@ -21,7 +21,7 @@ def full_budget(store, model, on_attempt) -> DiskBudget:
         return Wanted(frozenset(), (), dict.fromkeys(model.demand().lots(), 1))
 
     index = BlobIndex(store)
-    index.use(model.demand())
+    asyncio.run(index.use(model.demand()))
     return DiskBudget(store, index, store.used_bytes(), wanted)
 
 

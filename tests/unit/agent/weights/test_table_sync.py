@@ -50,10 +50,16 @@ def test_a_large_disk_takes_the_table_and_a_deleted_part_again(tmp_path, model) 
     with_trunk(device, store, manifest)
     everything = (1 << len(parts)) - 1
     device.swarm = Wanted((), (), {}, table=TableCopies("me", {"importer": everything}))
-    run(device, model, lambda: all(map(device.store.has, manifest.blobs())))
-    device.store.delete([parts[2].sha256])
-    device.events.clear()
-    run(device, model, lambda: from_bytes(reported(device).held) == everything)
+
+    async def main() -> None:
+        async with holding(store) as (holder, _server):
+            device.holders = [(manifest.release, holder)]
+            await device.until(lambda: all(map(device.store.has, manifest.blobs())))
+            device.store.delete([parts[2].sha256])
+            device.events.clear()
+            await device.until(lambda: from_bytes(reported(device).held) == everything)
+
+    asyncio.run(main())
     assert from_bytes(device.events[0].holding.held) == everything - 4
     device.store.verify(parts)
 

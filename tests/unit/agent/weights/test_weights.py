@@ -23,6 +23,7 @@ from coeld.swarm.events import Event, LoadFailed
 from coeld.swarm.update.disk import Wanted
 from coeld.wire.ipc import commands, events
 from coeld.wire.records import Release
+from tests.fakes.bus import eventually
 from tests.unit.agent.weights.test_blobs import complete, holding
 
 LOTS = (Lot(0, 0), Lot(2, 1))
@@ -60,6 +61,10 @@ class Device:
             self.events.append,
         )
 
+    def missing_blobs(self) -> int:
+        self.weights._count_missing()
+        return self.weights.status().missing_blobs
+
     async def until(self, check: Callable[[], object]) -> None:
         """Run it until something is so."""
         task = asyncio.create_task(self.weights.run(lambda: self.open), name="weights")
@@ -94,20 +99,22 @@ def test_no_manifest_is_parsed_or_saved_in_the_loop(tmp_path, tiny_store, tiny, 
         monkeypatch.setattr(module, name, noting_the_thread(getattr(module, name)))
     client = ModelClient(0, device.store, orders.append, device.events.append)
 
+    async def opens(count: int) -> None:
+        await eventually(lambda: [*map(type, orders)].count(commands.OpenSlot) == count)
+
     async def main() -> None:
         client.engine_started(("", 0))
         client.assign("tiny")
         async with holding(tiny_store) as (holder, _server), asyncio.timeout(20):
-            device.holders, opened = [(tiny.release, holder)], asyncio.Event()
-            work = device.weights.run(lambda: None, lambda: client.open_if_there() and opened.set())
-            await run_until(opened.wait(), work)
+            device.holders = [(tiny.release, holder)]
+            await run_until(opens(1), device.weights.run(lambda: None, client.open_if_there))
         client.handle(events.SlotOpened(0, "tiny", tiny.hash, 64))
         assert client.model == tiny.demand()
         client.store = Store(tmp_path)  # as after a restart
         client.assign("tiny")
+        await opens(2)
 
     asyncio.run(main())
-    assert [type(order) for order in orders].count(commands.OpenSlot) == 2
     assert threads
     assert threading.current_thread() not in threads
 
@@ -144,7 +151,8 @@ def test_lots_that_were_won_are_fetched_before_they_are_loaded(tmp_path, tiny_st
             device.weights.load(tiny.demand(), LOTS)
             assert device.loaded == []
             await device.until(lambda: device.loaded)
-            device.weights.load(tiny.demand(), LOTS[:1])  # it is here now: at once
+        device.weights.load(tiny.demand(), LOTS[:1])  # it is here now, and needs no holder
+        await device.until(lambda: device.loaded[1:])
 
     asyncio.run(main())
     assert device.loaded == [LOTS, LOTS[:1]]
@@ -218,18 +226,22 @@ def test_a_copy_that_was_damaged_and_removed_follows_again(
 def test_lots_that_nobody_has_have_failed(tmp_path, tiny_store, tiny) -> None:
     device = Device(tmp_path)
     with_trunk(device, tiny_store, tiny)
-    device.weights.load(tiny.demand(), LOTS)
-    asyncio.run(device.until(lambda: device.events))
-    (event,) = device.events
+
+    async def main() -> None:
+        device.weights.load(tiny.demand(), LOTS)
+        await device.until(lambda: device.events)
+        device.open = replace(tiny.demand(), name="gone")
+        device.weights.load(device.open, LOTS)
+        await device.until(lambda: device.events[1:])
+
+    asyncio.run(main())
+    event, for_gone_model = device.events
     assert isinstance(event, LoadFailed)
     assert event.lots == LOTS
     assert "no device is known" in event.why
     assert "coeld model add" in event.why
     assert device.loaded == []
-    device.open = replace(tiny.demand(), name="gone")
-    device.weights.load(device.open, LOTS)
-    asyncio.run(device.until(lambda: device.events[1:]))
-    assert isinstance(device.events[1], LoadFailed)
+    assert isinstance(for_gone_model, LoadFailed)
 
 
 def test_orders_of_an_engine_that_has_gone_are_forgotten(tmp_path, tiny_store, tiny) -> None:
@@ -261,7 +273,7 @@ def test_with_room_to_spare_everything_follows(tmp_path, tiny_store, tiny) -> No
 
     asyncio.run(main())
     assert complete(device.store, tiny)
-    assert device.weights.status().missing_blobs == 0
+    assert device.missing_blobs() == 0
 
 
 def expert_bytes(model) -> int:
@@ -289,7 +301,7 @@ def test_a_store_beyond_its_budget_lets_copies_go_and_keeps_what_is_needed(
     assert device.store.used_bytes() <= sizes - expert_bytes(tiny) // 2
     twice = {lot for lot in served if served[lot] == 2 and lot not in kept}
     assert twice <= gone or gone <= twice
-    assert device.weights.status().missing_blobs == len(gone)
+    assert device.missing_blobs() == len(gone)
     assert all(device.store.has(ref) for ref in tiny.trunk_blobs() + tiny.text_blobs())
 
 
