@@ -15,6 +15,7 @@ from coeld.store.manifest import Manifest
 from coeld.store.store import Store, default_store
 from lab import SWARM
 from lab.daemons.agents import Daemon
+from lab.daemons.loop_guard import take_findings
 from lab.daemons.mosquitto import Mosquitto
 from lab.models.importing import import_file, linked
 from lab.models.tiny_gguf import write_tiny_llama
@@ -45,6 +46,8 @@ WITH_DAEMONS = (
     "tests/faults/",
     "tests/promises/test_device.py",
 )
+UNGUARDED = "tests/installed/", "tests/netlab/"
+"""Their daemons run without lab.daemons.loop_guard: they are installed, or their speed matters."""
 GRANITE_FIXTURES = {"granite_store", "family"}
 WITHOUT_DAEMONS_ENVIRONMENT = {"PYTHONASYNCIODEBUG": "1", "OPENBLAS_NUM_THREADS": "1"}
 """Daemons get neither: they run as users have them, and debug mode makes them five times slower."""
@@ -83,6 +86,17 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
             os.environ.pop(name, None)
         else:
             os.environ[name] = value
+
+
+@pytest.fixture(scope="module", autouse=True)
+def loop_guard(request: pytest.FixtureRequest, tmp_path_factory) -> Iterator[None]:
+    """Fail a file of tests if one of its agents has used the disk on its event loop."""
+    findings, place = tmp_path_factory.getbasetemp() / "loop-guard.txt", request.node.nodeid
+    is_guarded = place.startswith(WITH_DAEMONS) and not place.startswith(UNGUARDED)
+    Daemon.loop_guard = findings if is_guarded else None
+    yield
+    if found := take_findings(findings):
+        pytest.fail(f"use a thread for this: see coeld.host.disk_threads\n{found}", pytrace=False)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -21,6 +21,7 @@ from coeld import state_files
 from coeld.host.state_dir import Identity, node_of
 from coeld.settings.config import Config
 from coeld.settings.toml_text import parse_toml
+from lab.daemons.loop_guard import guarded
 
 ROOT = Path(__file__).resolve().parents[2]
 START_S = 60.0
@@ -50,6 +51,8 @@ class Daemon:
     default_command: tuple[str, ...] = DAEMON
     prefix: tuple[str, ...] = ()
     """These words precede the command, such as `Card.prefix`."""
+    loop_guard: Path | None = None
+    """If this is set, the agent appends here any disk I/O of its event loop."""
     default_swarm = "test"
     id_seed = 0
     """Node ids follow from this and the device's name. The planner orders devices by id."""
@@ -118,8 +121,9 @@ class Daemon:
         if self.process is None:
             self.seed_identity()
         with (self.folder / "log.txt").open("ab") as log:
-            argv = [*self.prefix, *(command or self.default_command), str(self.config)]
-            self.process = self.spawn(argv, cwd=folder, stdout=log, stderr=log)
+            argv = [*(command or self.default_command), str(self.config)]
+            argv = guarded(argv, self.loop_guard) if self.loop_guard else argv
+            self.process = self.spawn([*self.prefix, *argv], cwd=folder, stdout=log, stderr=log)
         return self
 
     @property

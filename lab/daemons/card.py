@@ -79,10 +79,10 @@ class Card:
                     found.append(int(thread))
         return found
 
-    def evict(self) -> None:
-        """Drop the contents of all files from the page cache, except for pages that are mapped."""
+    def evict(self, folder: str = "**") -> None:
+        """Drop the files in all folders of that name from the page cache, except mapped pages."""
         subprocess.run(["sync", "--file-system", self.root], check=True)
-        for path in self.root.rglob("*"):
+        for path in self.root.rglob(f"{folder}/*"):
             with contextlib.suppress(FileNotFoundError):  # a daemon has just renamed it
                 if path.is_file():
                     evict([path])

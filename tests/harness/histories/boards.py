@@ -15,8 +15,9 @@ from typing import Any
 
 import psutil
 
-from lab.daemons.agents import Daemon
+from lab.daemons.agents import ROOT, Daemon
 from lab.daemons.driver import calibration
+from lab.daemons.loop_guard import guarded
 from tests.harness.deploy_hosts import FolderHost
 
 WAIT_S = 60.0
@@ -46,9 +47,13 @@ class ForkServer:
     def __init__(self, source: Path) -> None:
         self.source, self._lock = source, threading.Lock()
         inherited = {name: text for name, text in os.environ.items() if "COELD_" not in name}
+        server = Path(__file__).with_name("fork_server.py")
+        command = ["env", f"PYTHONPATH={source}", sys.executable, "-P", server]
+        if Daemon.loop_guard and source == ROOT:
+            command = guarded(command, Daemon.loop_guard)
         self.process = subprocess.Popen(
-            [sys.executable, "-P", Path(__file__).with_name("fork_server.py")],
-            env=inherited | {"PYTHONPATH": str(source), "OPENBLAS_NUM_THREADS": "1"},
+            command,
+            env=inherited | {"OPENBLAS_NUM_THREADS": "1"},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
