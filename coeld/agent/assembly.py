@@ -148,6 +148,8 @@ class Parts:
             event = ResourcesSampled(event.resources, bool(self.models.library.importing))
         if isinstance(event, EngineStopped):
             self.weights.forget()
+            if self.device.stop.is_set():  # the signal may have reached all processes
+                event = EngineStopped()
         if isinstance(event, EngineStarted):  # its speed comes before what it makes possible
             self.deliver(self.device.resources(self.engine))
             event = self.reach.with_public_address(event)

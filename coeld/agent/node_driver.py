@@ -15,6 +15,7 @@ from coeld.agent.tasks import run_until
 from coeld.swarm.events import (
     AssignSlot,
     BeginRequest,
+    BeginTest,
     Connect,
     DeleteModel,
     Disconnect,
@@ -30,7 +31,6 @@ from coeld.swarm.events import (
     Send,
     SlotEffect,
     SwapRoutes,
-    TestDevice,
     Tick,
 )
 
@@ -129,7 +129,7 @@ class NodeDriver:
             case OpenVersion(_name, model):
                 sync.forget()
                 client.open(model)
-            case TestDevice():
+            case BeginTest():
                 self._parts.engine.test(effect.slot)
             case AssignSlot(name):
                 log.info("%s %s", "opening" if name else "closing", name or client.name)

@@ -350,7 +350,7 @@ class AssignSlot(SlotEffect, frozen=True):
     name: str
 
 
-class TestDevice(SlotEffect, frozen=True):
+class BeginTest(SlotEffect, frozen=True):
     """Test this device with the slot's model; answered by DeviceTested or EngineStopped."""
 
 

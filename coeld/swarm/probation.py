@@ -7,7 +7,7 @@ Another member's finding of a wrong result lasts until this device gossips it ab
 from collections.abc import Sequence
 from typing import Final
 
-from coeld.swarm.events import Effect, Report, SaveRelapses, TestDevice
+from coeld.swarm.events import BeginTest, Effect, Report, SaveRelapses
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.slot import Slot
 from coeld.wire.copying import updated
@@ -46,7 +46,7 @@ def order_test(
         return []
     if slot := next((each for each in slots if each.is_ready_for_test), None):
         relapses.is_testing = True
-        return [TestDevice(slot=slot.index)]
+        return [BeginTest(slot=slot.index)]
     has_model = any((each.name or each.placement) and not each.lacks_memory for each in slots)
     if has_model or relapses.record.cause == RelapseCause.WRONG:
         return []

@@ -97,7 +97,7 @@ class RelapseRecord(Struct, frozen=True, array_like=True):
     untested: bool = False
     """It gets no work that others can do, until it passes a test."""
     barred: bool = False
-    """That test is not due yet, so placement takes the device only as a last resort."""
+    """That test is not due yet, so placement takes the device only if it cannot do without."""
 
 
 NO_RELAPSES: Final = RelapseRecord()

@@ -210,12 +210,22 @@ class Chaos:
 
     def _whole(self, outcome: Outcome) -> None:
         since = time.monotonic()
+        self._restart_failing()
         while lacking := self._lacking():
             outcome.whole_s = time.monotonic() - since
             if outcome.whole_s > WHOLE_S_MAX + outcome.stalls.longest_s:
                 outcome.broken.append(f"{lacking} {outcome.whole_s:.0f} s later")
                 return
             time.sleep(0.1)
+
+    def _restart_failing(self) -> None:
+        """Do as the verdict advises for a device whose engine was killed more than once."""
+        for device in self.devices:
+            node = device.wait()["node"]
+            (me,) = (each for each in node["members"] if each["node"] == node["me"])
+            if me["untested"] and me["relapses"] > 1:
+                device.stop()
+                device.start()
 
     def _lacking(self) -> str:
         """What keeps the swarm from being whole; empty: nothing."""

@@ -23,7 +23,7 @@ from coeld.agent.forwarding.window import RequestWindow
 from coeld.errors import CoeldError, FetchFailed
 from coeld.ids import NodeId
 from coeld.settings.engine import EngineSettings
-from coeld.swarm.events import Effect, SaveRelapses, TestDevice
+from coeld.swarm.events import BeginTest, Effect, SaveRelapses
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim.device import SimDevice, SimStalls, Spec
 from coeld.swarm.sim.world import MODEL
@@ -255,7 +255,7 @@ class ServingSwarm:
         self.world.watchers.append(self._perform)
 
     def _perform(self, _world: World, device: SimDevice, effect: Effect) -> None:
-        if isinstance(effect, TestDevice):
+        if isinstance(effect, BeginTest):
             self.members[device.id]._client.test(effect.slot)
         elif isinstance(effect, SaveRelapses):
             self.saved_relapses[device.id] = effect.record

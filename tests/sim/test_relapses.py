@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
-from coeld.wire.layout import Standing
 from tests.sim.test_failover import assert_all_answered, blamed, run
+
+SLOW = pytest.mark.slow
 
 
 async def keep_asking(swarm, entry, for_s: float, pause_s: float = 0.0) -> None:
@@ -24,7 +25,7 @@ def takes_part(member, answer) -> bool:
     return member.name in answer.done.devices
 
 
-@pytest.mark.parametrize("role", [0, 2], ids=["coordinator", "rank"])
+@pytest.mark.parametrize("role", [0, pytest.param(2, marks=SLOW)], ids=["coordinator", "rank"])
 def test_a_device_that_always_miscomputes_fails_its_tests_and_joins_no_answer(role) -> None:
     async def scene(swarm) -> None:
         members = await swarm.roles()
@@ -34,16 +35,13 @@ def test_a_device_that_always_miscomputes_fails_its_tests_and_joins_no_answer(ro
         assert_all_answered(swarm)
         assert not any(takes_part(faulty, answer) for answer in swarm.answers[4:])
         assert (relapses(faulty).count, relapses(faulty).barred) == (3, True)
-        layout = entry.device.table.layout
-        standing = {each.device: each.standing for each in layout.participants}
-        assert faulty.id not in layout.holders
-        assert standing[faulty.id] is Standing.LAST_RESORT
+        assert faulty.id not in {each.device for each in entry.device.table.layout.participants}
         assert swarm.saved_relapses.keys() == {faulty.id}
 
     run(scene, count=4)
 
 
-@pytest.mark.parametrize("is_repaired", [True, False])
+@pytest.mark.parametrize("is_repaired", [True, pytest.param(False, marks=SLOW)])
 def test_a_restarted_device_is_tested_at_once(is_repaired: bool) -> None:
     async def scene(swarm) -> None:
         _coordinator, entry, faulty, _fourth = await swarm.roles()
@@ -63,7 +61,7 @@ def test_a_restarted_device_is_tested_at_once(is_repaired: bool) -> None:
     run(scene, count=4)
 
 
-@pytest.mark.parametrize("for_s", [100, pytest.param(3600, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("for_s", [100, pytest.param(3600, marks=SLOW)])
 @pytest.mark.parametrize(("fault", "most"), [("dies", 1), ("dies_in_answers", 6)])
 def test_an_engine_that_keeps_dying_interrupts_few_answers(fault, most, for_s) -> None:
     async def scene(swarm) -> None:
@@ -97,7 +95,7 @@ def test_a_hung_engine_is_restarted_and_returns() -> None:
     run(scene)
 
 
-@pytest.mark.parametrize("stall_s", [5, 40])
+@pytest.mark.parametrize("stall_s", [pytest.param(5, marks=SLOW), 40])
 @pytest.mark.parametrize("how", ["reads", "page faults", "stopped"])
 def test_an_answer_outlasts_a_stall_of_all_engines(how: str, stall_s: float) -> None:
     async def scene(swarm) -> None:

@@ -192,7 +192,8 @@ def lasting_offer(record: Offer) -> Offer:
 def participants(
     demand: ModelDemand, records: Iterable[Offer], incumbents: Collection[NodeId]
 ) -> list[Offer]:
-    """Return the lasting offers of the devices that take part in a round."""
+    """Return the lasting offers of the devices that take part in a round. One that keeps failing
+    takes part only if the others cannot serve the model, however fast it is."""
 
     def order(record: Offer) -> tuple[bool, int, NodeId]:
         speed, _ = _speeds(demand, record)
@@ -201,7 +202,15 @@ def participants(
         return standing_of(record) is Standing.LAST_RESORT, -speed, record.origin
 
     ranked = sorted(map(lasting_offer, records), key=order)
+    sound = [each for each in ranked if not each.device.relapses.barred]
+    if len(sound) < len(ranked) and not demand.missing_bytes(_servable(demand, o) for o in sound):
+        ranked = sound
     return ranked[: taking_part(demand, [r.budget_bytes - demand.trunk_bytes for r in ranked])]
+
+
+def _servable(demand: ModelDemand, offer: Offer) -> int:
+    room_bytes = max(0, offer.budget_bytes - demand.trunk_bytes)
+    return demand.servable_bytes(room_bytes, offer.device.offload_bytes)
 
 
 def taking_part(demand: ModelDemand, rooms_bytes: Sequence[int]) -> int:

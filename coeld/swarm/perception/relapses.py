@@ -2,7 +2,7 @@
 
 | cause | consequence | it ends |
 |---|---|---|
-| wrong, died, hung | no work; from the second on, a last resort in placement | with a passed test |
+| wrong, died, hung | no work; from the second on, no share in placement | with a passed test |
 | load | a last resort for that model | with a load that succeeds |
 | slow | it offers its low speed | when its full speed has lasted |
 
