@@ -8,17 +8,18 @@ these codecs:
 |---|---|---|
 | FLOAT32 | float32 (n, H) | 32 |
 | FLOAT16 | float16 (n, H); what is beyond its range becomes its largest | 16 |
-| STEPS | float32 steps (n); uint32 size; coded int8 (n, H); float32 exceptions | 3 to 8 |
+| STEPS | float32 steps (n); uint32 size; coded int8 (1 + n, H); float32 exceptions | 3 to 8 |
 
-All little-endian. Steps are coded with Huffman's code (zlib's), and the few values beyond 127 steps
-follow exactly: an entropy-coded uniform quantiser is within 0.25 bits of the bound at every error
-(Gish and Pierce 1968).
+All little-endian. The first coded row says how often each channel's step is halved. Steps are coded
+with Huffman's code (zlib's), and the few values beyond 127 steps follow exactly: an entropy-coded
+uniform quantiser is within 0.25 bits of the bound at every error (Gish and Pierce 1968).
 
-Errors are relative: e is the root mean square, over rows, of |row - received| / |row|. Errors of
-different causes are independent, so their squares add up, and what they cost the model's output
-follows them: KL = Σ c e² over a token's transfers, with c the sensitivity of the place. Equal parts
-for all transfers are also what minimises the bits (every bit halves e, so the derivative of KL by
-bits, 2 ln 2 · c e², must be the same everywhere). For pruned tokens, c is measured by layer
+Errors are relative: e is the root mean square of all differences, each divided by its row's scale
+(`row_scales`), which is lower for quiet channels (`_halvings`). Errors of different causes are
+independent, so their squares add up, and what they cost the model's output follows them:
+KL = Σ c e² over a token's transfers, with c the sensitivity of the place. Equal parts for all
+transfers are also what minimises the bits (every bit halves e, so the derivative of KL by bits,
+2 ln 2 · c e², must be the same everywhere). For pruned tokens, c is measured by layer
 (coeld.compression.depth); other tokens use the constants below.
 
 A payload is bytes from outside: its size is compared with what its header promises before anything
@@ -64,7 +65,7 @@ STEP_MAX: Final = float(np.finfo(np.float32).max) / 256
 """This limit keeps 127 steps finite."""
 FLOAT16_ERROR: Final = 2.07e-4
 """float16 errs uniformly by up to half a unit in the last place. Over a mantissa that is uniform in
-its logarithm, that gives 2^-10 * sqrt(1 / (24 ln 2) * 3 / 4)."""
+its logarithm, that gives 2^-10 * sqrt(1 / (24 ln 2) * 3 / 4) of each value."""
 ERROR_MIN: Final = 0.01
 ERROR_MAX: Final = 1.0
 """STEPS works in this range: below, most values are exceptions; above, nothing of a row is left."""
@@ -72,6 +73,13 @@ STEPS_MARGIN: Final = 0.97
 """Rounding errs a little more than step / sqrt(12) where few steps are used."""
 LOUD_MAX: Final = 2.0
 """See `loudness`."""
+SCALE_MEDIANS_MAX: Final = 3.0
+"""A row's root mean square is 2 to 3 times its median magnitude in SmolLM2 and Granite, on which
+SENSITIVITY_HOP was measured, and up to 28 times in Gemma 3 270M."""
+MEDIAN_CHANNELS: Final = 256
+"""The median is taken of at least this many evenly spaced channels, which is faster than of all."""
+HALVINGS_MAX: Final = 7
+"""See `_halvings`."""
 STEPS_SAVE: Final = 0.85
 """STEPS saves this share of float32's bytes."""
 STEPS_NS: Final = 16.0
@@ -160,7 +168,7 @@ def payload_bytes(codec: Codec, rows: int, hidden: int) -> tuple[int, int]:
     """Return the least and the largest size of a payload, which are equal if it is fixed."""
     values = rows * hidden
     if codec is Codec.STEPS:
-        return 4 * rows + 4, 4 * rows + 4 + 4 * values + CODER_BYTES
+        return 4 * rows + 4, 4 * rows + 4 + 4 * values + hidden + CODER_BYTES
     size = (4 if codec is Codec.FLOAT32 else 2) * values
     return size, size
 
@@ -188,29 +196,43 @@ def decode(codec: Codec, payload: memoryview | bytes, out: Rows) -> None:
 
 def relative_error(x: Rows, received: Rows) -> float:
     """Return e of two arrays (n, H)."""
-    return _error(_squares(x - received), _squares(x))
+    scales = row_scales(x)
+    wrong = (x - received) * np.exp2(_halvings(x, scales), dtype=np.float32)
+    return _error(_mean_squares(wrong), scales)
 
 
-def loudness(x: Rows) -> Squares:
-    """Return the scale of each row's error: its root mean square, at most LOUD_MAX typical ones.
+def row_scales(x: Rows) -> Squares:
+    """Return each row's root mean square, limited to SCALE_MEDIANS_MAX times its median magnitude.
+
+    In some models every token has a few huge channels, which the norms' weights then scale down.
+    They must not set the step for the channels that hold the information.
+    """
+    rms: Squares = np.sqrt(_mean_squares(x))
+    sample = np.abs(x[:, :: max(1, x.shape[1] // MEDIAN_CHANNELS)])
+    middle = sample.shape[1] // 2
+    medians = np.partition(sample, middle)[:, middle].astype(np.float64)
+    return np.where(medians > 0, np.minimum(rms, SCALE_MEDIANS_MAX * medians), rms)
+
+
+def loudness(scales: Squares) -> Squares:
+    """Return the scale of each row's error: its own, but at most LOUD_MAX typical ones.
 
     The first token of a text gets results 100 times as large as all others, in a few channels;
     noise of that size in its other channels destroys what the model keeps there ("attention sink").
     """
-    rms: Squares = np.sqrt(_squares(x) / x.shape[1])
-    typical = float(np.median(rms))
-    return np.minimum(rms, LOUD_MAX * typical) if typical > 0 else rms
+    typical = float(np.median(scales))
+    return np.minimum(scales, LOUD_MAX * typical) if typical > 0 else scales
 
 
-def _squares(x: Rows) -> Squares:
-    """Return the squared length of each row."""
+def _mean_squares(x: Rows) -> Squares:
     squares: Squares = np.einsum("ij,ij->i", x, x, dtype=np.float64)
+    squares /= x.shape[1]
     return squares
 
 
-def _error(wrong: Squares, whole: Squares) -> float:
-    """Return the root of the mean of wrong / whole over rows. A row of zeros is divided by 1."""
-    return float(np.sqrt(np.mean(wrong / np.where(whole > 0, whole, 1))))
+def _error(wrong: Squares, scales: Squares) -> float:
+    """Return e, given each row's mean squared error. A row of zeros has the scale 1."""
+    return float(np.sqrt(np.mean(wrong / np.where(scales > 0, scales, 1) ** 2)))
 
 
 def _bytes(array: NDArray[np.generic]) -> memoryview:
@@ -230,26 +252,40 @@ def _encode_float16(x: Rows) -> Encoded:
     return Encoded((_bytes(half),), relative_error(x, half.astype(np.float32)))
 
 
+def _halvings(x: Rows, scales: Squares) -> NDArray[np.int8]:
+    """Return how often to halve each channel's step, so that a quiet channel is as precise as a
+    typical one. Gemma's norms amplify its quietest channels 30 times as much as the others."""
+    weights = np.divide(1, scales, out=np.zeros_like(scales), where=scales > 0)
+    means = np.einsum("i,ij->j", weights, np.abs(x))
+    ratios = np.divide(np.median(means), means, out=np.ones_like(means), where=means > 0)
+    halvings: NDArray[np.int8] = np.rint(np.log2(ratios.clip(1, 2**HALVINGS_MAX))).astype(np.int8)
+    return halvings
+
+
 def _encode_steps(x: Rows, error: Errors) -> Encoded:
     """A uniform quantiser of step s errs by s / sqrt(12) per value."""
-    steps: Rows = (loudness(x) * (np.minimum(error, ERROR_MAX) * 12**0.5)).astype(np.float32)
+    scales = row_scales(x)
+    steps: Rows = (loudness(scales) * (np.minimum(error, ERROR_MAX) * 12**0.5)).astype(np.float32)
     divisor: Rows = np.where(steps > 0, steps, np.float32(1))
     scaled: Rows = x / divisor[:, None]
+    halvings = _halvings(x, scales)
+    scaled *= np.exp2(halvings, dtype=np.float32)
     rounded = np.rint(scaled)
     outside = np.abs(rounded) > LEVELS
     rounded[outside] = ESCAPE
     coder = zlib.compressobj(1, zlib.DEFLATED, -15, 9, zlib.Z_HUFFMAN_ONLY)
-    packed = coder.compress(_bytes(rounded.astype(np.int8))) + coder.flush()
+    packed = coder.compress(_bytes(np.vstack([halvings, rounded.astype(np.int8)])))
+    packed += coder.flush()
     scaled -= rounded
     scaled[outside] = 0
-    wrong = _squares(scaled) * np.square(steps, dtype=np.float64)
+    wrong = _mean_squares(scaled) * np.square(steps, dtype=np.float64)
     size = np.array([len(packed)], "<u4")
     pieces = (_bytes(steps), _bytes(size), memoryview(packed), _bytes(x[outside]))
-    return Encoded(pieces, _error(wrong, _squares(x)))
+    return Encoded(pieces, _error(wrong, scales))
 
 
 def _decode_steps(data: memoryview, out: Rows) -> None:
-    rows = len(out)
+    rows, hidden = out.shape
     steps = np.frombuffer(data, "<f4", rows)
     if not ((steps >= 0) & (steps <= STEP_MAX)).all():
         raise FrameError("a step is negative, too large or not a number")
@@ -257,8 +293,12 @@ def _decode_steps(data: memoryview, out: Rows) -> None:
     body = data[4 * rows + 4 :]
     if size > len(body):
         raise FrameError("coded steps are longer than their frame")
-    coded = np.frombuffer(_unpack(body[:size], out.size), np.int8).reshape(out.shape)
+    table = np.frombuffer(_unpack(body[:size], out.size + hidden), np.int8).reshape(-1, hidden)
+    halvings, coded = table[0], table[1:]
+    if not ((halvings >= 0) & (halvings <= HALVINGS_MAX)).all():
+        raise FrameError("a channel's step is out of range")
     np.multiply(coded, steps[:, None], out=out)
+    out *= np.exp2(-halvings, dtype=np.float32)
     outside = coded == ESCAPE
     if len(body) - size != 4 * int(np.count_nonzero(outside)):
         raise FrameError("exceptions do not match the coded steps")

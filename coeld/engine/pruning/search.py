@@ -70,14 +70,17 @@ def can_measure_attention(shape: Shape, context_tokens: int) -> bool:
 
 def prunable_layers(shape: Shape) -> dict[Way, Sequence[int]]:
     """Tokens leave only the later half of the layers, and never a recurrent mixer. With several
-    residual streams none leaves, because each rank gets the outputs of only some tokens."""
+    residual streams none leaves, because each rank gets the outputs of only some tokens.
+
+    Rounding is measured on the sums, and also applies to the rows between pipeline stages. Sums
+    that are normed afterwards tolerate far more of it than those rows, so they get none."""
     layers = range(shape.layers - 1)
     batches = () if shape.streams else layers[len(layers) // 2 :]
     return {
         Way.EXPERTS: [*filter(shape.routes, layers)],
         Way.MIXER_ROWS: [at for at in batches if isinstance(shape.mixer(at), Attention)],
         Way.EXPERT_ROWS: batches,
-        Way.ROUNDING: layers,
+        Way.ROUNDING: () if shape.post_norms else layers,
     }
 
 

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from coeld.compression.rows import (
+    HALVINGS_MAX,
     SENSITIVITY_HOP,
     Codec,
     Encoded,
@@ -46,6 +47,11 @@ def received(codec: Codec, encoded: Encoded, like: np.ndarray) -> np.ndarray:
     return out
 
 
+def errs_like_float16(x: np.ndarray, out: np.ndarray, error: float) -> bool:
+    """Its error is relative to each value, so large channels do not disturb the others."""
+    return bool((np.abs(out - x) <= error * np.abs(x) + 2.0**-25).all())
+
+
 @pytest.mark.parametrize("codec", Codec)
 @pytest.mark.parametrize("seed", range(16))
 def test_error_and_size_are_those_that_were_said(codec: Codec, seed: int) -> None:
@@ -55,7 +61,7 @@ def test_error_and_size_are_those_that_were_said(codec: Codec, seed: int) -> Non
     found = relative_error(x, received(codec, encoded, x))
     assert np.array_equal(x, before)
     if codec is Codec.FLOAT16:  # a constant for values spread over a mantissa
-        assert found <= encoded.error * 2.5
+        assert errs_like_float16(x, received(codec, encoded, x), encoded.error * 2.5)
     else:
         assert found == pytest.approx(encoded.error, rel=1e-3, abs=1e-6)
     least, most = payload_bytes(codec, *x.shape)
@@ -128,7 +134,37 @@ def test_what_is_sent_is_within_the_error_allowed(seed: int) -> None:
     coded = encode_for(FAR, x, error)
     assert coded is not None
     assert size_of(coded[1]) <= 2 * x.size + 4 * len(x)
-    assert relative_error(x, received(*coded, x)) <= max(error, 3e-4) * 1.001
+    if coded[0] is Codec.FLOAT16:
+        assert errs_like_float16(x, received(*coded, x), 2.0**-11)
+    else:
+        assert relative_error(x, received(*coded, x)) <= error * 1.001
+
+
+@pytest.mark.parametrize("hidden", [640, 2560])
+@pytest.mark.parametrize("huge", [1e2, 1e3, 1e5])
+def test_a_huge_channel_in_every_row_does_not_set_the_step(hidden: int, huge: float) -> None:
+    x = np.random.default_rng(5).standard_normal((64, hidden), np.float32)
+    x[:, 0] = huge
+    coded = encode_for(FAR, x, 0.06)
+    assert coded is not None
+    assert coded[0] is Codec.STEPS
+    assert np.std(received(*coded, x) - x) < 2.1 * 0.06
+    assert coded[1].error == pytest.approx(0.06, rel=0.05)
+
+
+def test_quiet_channels_are_as_precise_as_typical_ones() -> None:
+    x = np.random.default_rng(6).standard_normal((64, 640), np.float32)
+    x[:, :64] /= 32
+    wrong = received(Codec.STEPS, encode(Codec.STEPS, x, 0.06), x) - x
+    assert 32 * np.std(wrong[:, :64]) == pytest.approx(np.std(wrong[:, 64:]), rel=0.1)
+
+
+@pytest.mark.parametrize("halvings", [-1, HALVINGS_MAX + 1])
+def test_a_channel_with_an_impossible_step_is_refused(halvings: int) -> None:
+    packed = zlib.compress(struct.pack("4b", 0, halvings, 1, 1), wbits=-15)
+    payload = struct.pack("<fI", 1.0, len(packed)) + packed
+    with pytest.raises(FrameError, match="out of range"):
+        decode(Codec.STEPS, payload, np.empty((1, 2), np.float32))
 
 
 def test_rows_beyond_half_precision_travel_whole_where_steps_are_too_coarse() -> None:
