@@ -10,7 +10,6 @@ from typing import Final
 
 from msgspec import structs
 
-from coeld.errors import UnsupportedModel
 from coeld.importing.families.family import (
     DENSE,
     Family,
@@ -47,13 +46,7 @@ TOWERS: Final = "vision_tower.", "multi_modal_projector."
 
 def dense_traits(settings: Settings) -> Traits:
     """Returns what Gemma 3 and 4 have in common."""
-    if any(name.startswith(ENCODER_TENSORS) for name in settings.checkpoint.tensors) or (
-        settings.value("", "rope.local.freq_base")
-    ):
-        raise UnsupportedModel(
-            f"{settings.checkpoint.source} is in Ollama's own layout for Gemma. Use a file from "
-            "llama.cpp's converter, as hf:ORG/NAME-GGUF:Q4_K_M."
-        )
+    settings.ignore_groups("vision.", "mm.", "audio.")
     settings.require("hidden_activation", "", "gelu_pytorch_tanh")
     settings.require("attention_bias", "", False)
     capping = "final_logit_softcapping", "final_logit_softcapping"
@@ -71,7 +64,6 @@ def dense_traits(settings: Settings) -> Traits:
 def read(settings: Settings) -> Traits:
     settings.assume(DEFAULTS)
     settings.ignore("cache_implementation _sliding_window_pattern")
-    settings.ignore_groups("vision.", "mm.")
     settings.require("use_bidirectional_attention", "", False)
     traits, attention = dense_traits(settings), read_attention(settings)
     dim, windows = attention.head_dim, _windows(settings)
@@ -90,7 +82,7 @@ def read(settings: Settings) -> Traits:
         rope=window_rope,
         attention_scale=settings.number("query_pre_attn_scalar", "", usual) ** -0.5,
         norm_offset=1.0,
-        skipped=(*TOWERS, *(f"model.{tower}" for tower in TOWERS)),
+        skipped=(*TOWERS, *(f"model.{tower}" for tower in TOWERS), *ENCODER_TENSORS),
     )
 
 

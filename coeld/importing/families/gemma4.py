@@ -25,6 +25,7 @@ from coeld.importing.families.family import (
 from coeld.importing.families.gemma3 import POST_NORMS, dense_traits
 from coeld.importing.families.rope import plain_frequencies, read_factors, rounded_rope
 from coeld.importing.families.settings import COUNTS, Settings, is_number
+from coeld.importing.formats.ollama_gguf import ENCODER_TENSORS
 from coeld.store.shape import Attention, Rope, Routing, Shape
 
 NORMS = {
@@ -56,7 +57,7 @@ def read(settings: Settings, per_layer_input: int = 256) -> Traits:
         mixers=_mixers(settings, window_dim),
         rope=_rope(settings, window_dim, full=False),
         attention_scale=1.0,
-        skipped=tuple(f"model.{tower}." for tower in TOWERS),
+        skipped=(*(f"model.{tower}." for tower in TOWERS), *ENCODER_TENSORS),
     )
     if not settings.flag("enable_moe_block", "", default=bool(settings.value("", "expert_count"))):
         return dense

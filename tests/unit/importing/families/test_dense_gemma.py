@@ -1,7 +1,6 @@
 """What published files of dense Gemma leave out or add. Their logits are tested in tests/golden."""
 
 import json
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -9,7 +8,6 @@ from msgspec import structs
 
 from coeld.engine.answer import sampling_of
 from coeld.engine.sampler import Sampler
-from coeld.errors import UnsupportedModel
 from coeld.importing.families import blueprint
 from coeld.importing.formats.gguf_vocabulary import read_vocabulary
 from coeld.importing.formats.hf_folder import HfFolder
@@ -19,7 +17,6 @@ from coeld.planning.shape import from_config
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.wire.requests import GenerationRequest
-from lab.models.hybrid_gguf import converted
 from lab.models.memory_checkpoint import MemoryCheckpoint
 from lab.models.replicas import Replica
 from lab.models.tiny_checkpoints import write_shards
@@ -103,12 +100,3 @@ def test_the_12b_is_installed_for_text_and_never_samples_its_markers(tmp_path, c
         ask = GenerationRequest(temperature=temperature, seed=1, logit_bias={7: 100})
         sampler = Sampler(sampling_of(ask, {}, store.manifest("m").suppress_tokens))
         assert sampler.choose(50 * np.arange(8, dtype="f4")) == 5
-
-
-@pytest.mark.parametrize("name", ["gemma3", "gemma4_unified"])
-def test_ollamas_own_layout_is_not_called_damaged(name) -> None:
-    file = converted(name)
-    config = {key: value for key, value in file.config.items() if "epsilon" not in key}
-    tensors = file.tensors | {"v.post_layernorm.weight": np.ones(4)}
-    with pytest.raises(UnsupportedModel, match="Ollama's own layout"):
-        blueprint(replace(file, config=config, tensors=tensors))
