@@ -7,6 +7,7 @@ import pwd
 import subprocess
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +19,6 @@ USER: Final = "coeld"
 HOMES: Final = ("/home/", "/root/", "/run/user/")
 """The service cannot see these folders."""
 HIDDEN: Final = (*HOMES, "/tmp/", "/var/tmp/")
-STORE_ENTRIES: Final = {"blobs", "models", "partial", "lock"}
 NO_THREADS: Final = 42
 THREAD_PROBE: Final = f"""
 import threading
@@ -110,20 +110,36 @@ def prepare_store(store: Path) -> None:
         )
 
 
+def reclaim_state() -> None:
+    """Gives all files in the service's state directory to its owner, such as those of a store that
+    was moved back there. From systemd 257 on, that owner is `nobody` outside the service."""
+    with suppress(FileNotFoundError):  # the service has never run
+        owner = SERVICE_STATE.stat()
+        for path in SERVICE_STATE.rglob("*"):
+            with suppress(FileNotFoundError):  # a running service has renamed it
+                if (found := path.lstat()).st_dev == owner.st_dev and found.st_uid != owner.st_uid:
+                    os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+
+
 def _take_over(store: Path) -> None:
-    own = STORE_ENTRIES if (store / "blobs").is_dir() else set()
-    if others := sorted({path.name for path in store.iterdir()} - own - {"lost+found"}):
+    """Takes an empty folder, or a store. Files of other owners that lie beside a store's stay."""
+    others = sorted({path.name for path in store.iterdir()} - {"lost+found"})
+    if others and not {"blobs", "models"} <= {*others}:
         raise StartError(
             f"{store} holds other files, such as {others[0]!r}, and the service must own its "
             f"store. Set device.store_dir to a folder of its own, such as {store / 'coeld'}."
         )
-    user = pwd.getpwnam(USER)
-    for path in (store, *store.rglob("*")):
+    user, owners = pwd.getpwnam(USER), {path.lstat().st_uid for path in _written_entries(store)}
+    for path in (store, *(path for path in store.rglob("*") if path.lstat().st_uid in owners)):
         os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
+
+
+def _written_entries(store: Path) -> list[Path]:
+    entries = (store / name for name in ("blobs", "models", "partial", "lock"))
+    return [path for path in entries if path.exists()]
 
 
 def _writable(store: Path) -> bool:
     """Returns whether the service's user can write to the store and its entries."""
-    entries = [store, *(store / name for name in STORE_ENTRIES)]
-    tests = (["test", "-w", str(path)] for path in entries if path.exists())
+    tests = (["test", "-w", str(path)] for path in (store, *_written_entries(store)))
     return not any(subprocess.call(test, user=USER, group=USER, extra_groups=[]) for test in tests)

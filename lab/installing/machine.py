@@ -23,10 +23,14 @@ TOOLS = {
     "venv": "python3-venv",
     "gcc": "gcc,libc6-dev",
     "sshd": f"{BOARD},keepalived",
+    "pi": "python3-venv,libstdc++6,sudo,curl,openssh-server,udev,kmod,systemd-zram-generator",
     "desktop": f"{BOARD},git,network-manager",
 }
 HIERARCHIES = [Path("/sys/fs/cgroup", name) for name in ("", "systemd", "unified")]
 """Where systemd keeps its control groups, with version 2 alone or beside version 1."""
+TRACES = """find /etc /usr /var /run/coeld -name '*coeld*' 2>/dev/null
+grep coeld /etc/passwd /etc/group; pgrep -af '[c]oeld up|[c]oeld[.]engine'; true"""
+"""Prints coeld's files, users, groups and processes."""
 BOOT_S = 120.0
 COMMAND_S = 1800.0
 
@@ -50,7 +54,7 @@ def debian(suite: str, folder: Path, tools: str = "venv") -> Path:
         made.rename(archive)
     root = folder / suite
     root.mkdir()
-    subprocess.run(["tar", "-xf", archive, "-C", root], check=True)
+    subprocess.run(["tar", "--numeric-owner", "-xf", archive, "-C", root], check=True)
     return root
 
 

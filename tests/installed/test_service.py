@@ -11,13 +11,21 @@ from pathlib import Path
 
 import pytest
 
-from lab.installing.machine import Machine, debian, download_wheels, impossible, package, until
+from lab.installing.machine import (
+    TRACES,
+    Machine,
+    debian,
+    download_wheels,
+    impossible,
+    package,
+    until,
+)
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(bool(impossible()), reason=impossible() or "never"),
 ]
-SUITES = ("bookworm",)
+SUITES = ("bookworm", "trixie")
 STATE = "/var/lib/private/coeld"
 SERVED_S = 60.0
 
@@ -233,26 +241,19 @@ def start_peer(machine: Machine) -> None:
     machine.run("systemd-run", "--unit=peer", "coeld", "up", "--config=/peer/agent.toml")
 
 
-def traces(machine: Machine) -> str:
-    """Files, users, groups and processes."""
-    files = machine.run("find", "/etc", "/usr", "/var", "/run/coeld", "-name", "*coeld*")
-    found = [line for line in files.splitlines() if "No such file" not in line]
-    found += machine.run("grep", "coeld", "/etc/passwd", "/etc/group").splitlines()
-    return "\n".join(found) + machine.run("pgrep", "-af", "coeld")
-
-
 def test_a_purge_leaves_nothing(machine: Machine, answer: str) -> None:
     machine.run("dpkg", "--remove", "coeld")
     assert "tiny.json" in machine.run("ls", f"{STATE}/store/models")
     machine.run("dpkg", "--purge", "coeld")
-    assert traces(machine) == ""
+    assert machine.run("sh", "-c", TRACES) == ""
 
 
 def test_a_wheel_in_a_private_home_becomes_a_service_and_goes_again(
     machine: Machine, answer: str
 ) -> None:
     machine.run("dpkg", "--purge", "coeld")
-    download_wheels(machine.root / "wheels")
+    python = machine.run("python3", "-c", "import sys; print('%d.%d' % sys.version_info[:2])")
+    download_wheels(machine.root / "wheels", python=python)
     install = """chmod 700 ~ && python3 -m venv ~/coeld &&
         ~/coeld/bin/pip install --quiet --no-index --find-links /wheels coeld"""
     assert machine.run("sh", "-c", install, user="anna") == ""
@@ -265,5 +266,5 @@ def test_a_wheel_in_a_private_home_becomes_a_service_and_goes_again(
     assert ask(machine) == answer
     machine.run(*service, "remove")
     assert "tiny.json" in machine.run("ls", f"{STATE}/store/models")
-    assert machine.run(*service, "remove", "--purge") == "The service is gone, with all its data."
-    assert traces(machine) == ""
+    assert "The service is gone, with all its data." in machine.run(*service, "remove", "--purge")
+    assert machine.run("sh", "-c", TRACES) == ""

@@ -97,6 +97,7 @@ def _install_store(config: Config) -> None:
     store = sandbox.external_store(config.device.store_dir)
     if store is None:
         _remove_store_drop_in()
+        sandbox.reclaim_state()
         return
     drop_in = sandbox.store_drop_in(store)
     sandbox.prepare_store(store)
@@ -140,6 +141,7 @@ def _remove(arguments: argparse.Namespace) -> None:
         _purge()
         kept = " but the models in device.store_dir" if external else ""
         print(f"The service is gone, with all its data{kept}.")
+        print("The program stays, and so does each user's chat history in ~/.local/state/coeld.")
     else:
         print("The service is gone. Its models, identity and settings stay; --purge deletes them.")
 
