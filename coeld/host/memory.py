@@ -41,6 +41,7 @@ class MemoryReading:
 def read_memory(root: Path = ROOT) -> MemoryReading:
     meminfo = text(f"{root}/proc/meminfo")
     total, available = _field_bytes(meminfo, "MemTotal"), _field_bytes(meminfo, "MemAvailable")
+    available = min(total, available + _zfs_cache_bytes(root))
     limit, used = memory_limit(root)
     if limit:
         total = min(total, limit)
@@ -59,6 +60,13 @@ def _field_bytes(lines: str, name: str) -> int:
     """Returns the bytes of a line like "MemTotal:  123 kB", or 0 if there is none."""
     found = re.search(rf"^{name}:\s*(\d+) kB$", lines, re.MULTILINE)
     return int(found[1]) * 1024 if found else 0
+
+
+def _zfs_cache_bytes(root: Path) -> int:
+    """Returns how far ZFS's cache can shrink. Unlike the page cache, it is not in MemAvailable."""
+    stats = text(f"{root}/proc/spl/kstat/zfs/arcstats")
+    sizes = dict(re.findall(r"^(size|c_min) +\d+ +(\d+)$", stats, re.MULTILINE))
+    return max(0, int(sizes["size"]) - int(sizes["c_min"])) if len(sizes) == 2 else 0
 
 
 def _pressure_percent(root: Path) -> int | None:
