@@ -201,11 +201,14 @@ class _Reader(StreamReaderAdapter):  # type: ignore[misc]
             except asyncio.CancelledError:  # keep-alive expired, or the broker stops
                 self._ended = True
                 raise
-            except (asyncio.IncompleteReadError, ConnectionError):
+            except (asyncio.IncompleteReadError, OSError):
                 self._ended = True
         if not self._ended and n > len(self._packet):
             self._break(f"a field of {n} bytes in a packet with {len(self._packet)} left")
         if self._ended:
+            # amqtt waits for a session's end only after its reader has first yielded. It would miss
+            # an earlier end, and keep the session's tasks for ever.
+            await asyncio.sleep(0)
             raise asyncio.IncompleteReadError(b"", n)
         data, self._packet = self._packet[:n], self._packet[n:]
         return data
