@@ -27,13 +27,16 @@ from coeld.settings.network import broker_at
 from coeld.settings.toml_text import without_password
 from coeld.ui.client import socket_of
 from coeld.ui.commands.status import print_details
+from coeld.ui.render.columns import printable
 from coeld.ui.render.overview import overview
 from coeld.ui.render.swarm_summary import rounded_rtt
 from coeld.wire.status import DaemonStatus
 
 WAIT_S: Final = 10.0
 LOG_LINES: Final = 300
-LOG_BYTES: Final = 256 << 10
+READ_LINES: Final = 20_000
+LOG_BYTES: Final = 4 << 20
+"""The report's lines are chosen from this much of the journal, or of a file."""
 REMOVED: Final = "[removed]"
 SECRET: Final = re.compile(r"coeld-[\w-]{32,}|\b[0-9a-f]{64}\b", re.IGNORECASE)
 """Matches API keys, join tokens and a swarm's key."""
@@ -41,7 +44,8 @@ JOURNAL_PREFIX: Final = r"\S+ \S+ [\w.-]+\[\d+\]: "
 SAFE_LOG_TEXT: Final = re.compile(
     rf"""(?x) \S+\ \S+\ systemd\[1\]:.*
     | (?:(?-x:{JOURNAL_PREFIX})|[\d-]+\ [\d:]+\ )?
-      (?: (?:INFO|WARNING|ERROR|CRITICAL)\ (?:.*?(?:failed\ after|continues\ without)[^:]*|[^<]*)
+      (?: (?:INFO|WARNING|ERROR|CRITICAL)\ (?:.*?(?:failed\ after|continues\ without)[^:]*
+            | (?:[^<]|<(?![A-Za-z_]))*)
         | coeld:\ .*
         | [ |+]* (?: Traceback | File\ ".*",\ line\ \d+.* | [\w.]+(?:Error|Exception)\b
                    | coeld\.errors\.\w+ ) )"""
@@ -69,7 +73,9 @@ def write_report(arguments: argparse.Namespace, checks: Iterable[str]) -> None:
     sections["Recent log"] = _recent_log(arguments.log)
     parts = [f"# coeld report, {time.strftime('%Y-%m-%d %H:%M %z')}"]
     for title, lines in sections.items():
-        parts += ["", f"## {title}", "", "```", *lines, "```"]
+        body = "\n".join(lines)
+        fence = "`" * max(3, 1 + max(map(len, re.findall("`+", body)), default=0))
+        parts += ["", f"## {title}", "", fence, body, fence]
     text = _without_secrets("\n".join(parts), config)
     try:
         arguments.report.write_text(text, "utf-8", "backslashreplace")
@@ -109,13 +115,19 @@ def _recent_log(path: Path | None) -> list[str]:
         lines = _read_log(path).decode(errors="replace").splitlines()
     except (OSError, subprocess.TimeoutExpired) as exc:
         return [f"It cannot be read: {exc}. {how}"]
-    kept = [found[0] for found in map(SAFE_LOG_TEXT.match, lines) if found]
-    return kept[-LOG_LINES:] or [f"None was found. {how}"]
+    safe = [printable(found[0]) for found in map(SAFE_LOG_TEXT.match, lines) if found]
+    ranked = sorted(range(len(safe)), key=lambda at: _importance(safe[at]))
+    return [safe[at] for at in sorted(ranked[-LOG_LINES:])] or [f"None was found. {how}"]
+
+
+def _importance(line: str) -> int:
+    """Warnings and errors rank above other events, such as new layouts, and those above answers."""
+    return 2 if "INFO " not in line else 0 if " answered" in line else 1
 
 
 def _read_log(path: Path | None) -> bytes:
     if path is None:
-        command = ["journalctl", "-u", "coeld", "-q", "-o", "short-iso", "-n", str(LOG_LINES)]
+        command = ["journalctl", "-u", "coeld", "-q", "-o", "short-iso", "-n", str(READ_LINES)]
         return subprocess.run(
             command, capture_output=True, env=without_secrets(), timeout=WAIT_S, check=False
         ).stdout

@@ -13,6 +13,7 @@ from coeld.host.logs import LineFormatter
 from coeld.store.store import Store
 from coeld.trust.join_token import new_token
 from coeld.ui.cli import main
+from coeld.ui.report import LOG_LINES
 from lab.daemons.agents import Daemon, serving
 from lab.models.importing import import_file
 
@@ -81,3 +82,17 @@ def test_a_daemon_adds_its_layout_and_speeds_but_not_its_prompts(tiny_gguf, tmp_
     for wanted in "decodes at", "layout 1", "ms predicted", "ms measured", "tiny: answered":
         assert wanted in text
     assert PROMPT not in text
+
+
+def test_warnings_and_events_outlast_many_answers_and_stay_inside_their_fence(tmp_path) -> None:
+    early = ["WARNING the card of I <3 Pi is full", "INFO a new layout for ``` \x1b[31m"]
+    lines = [*early, *(f"INFO tiny: answered in {n} s" for n in range(3 * LOG_LINES))]
+    (log := tmp_path / "log").write_text("".join(f"2027-01-01 10:00:00 {x}\n" for x in lines))
+    text = report(tmp_path, "--socket", tmp_path / "none", "--log", log)
+    fence, *found, end = text.partition("## Recent log\n\n")[2].splitlines()
+    assert (fence, end, len(found)) == ("````", "````", LOG_LINES)
+    assert [line[20:] for line in (*found[:2], found[-1])] == [
+        early[0],
+        early[1].replace("\x1b", "\\x1b"),
+        lines[-1],
+    ]
