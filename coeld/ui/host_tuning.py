@@ -13,7 +13,7 @@ from coeld.host.adapters import RX_USECS_UNITS, Adapter
 from coeld.host.child import without_secrets
 from coeld.host.cpu.topology import CPU, offline_cpus
 from coeld.host.retransmission import can_resend_early
-from coeld.host.small_files import ROOT, matching, text
+from coeld.host.small_files import ROOT, matching, number, text
 from coeld.wire.status import Check, DaemonStatus
 
 BANKLOW: Final = {"brcm,bcm2712": "1", "brcm,bcm2711": "3"}
@@ -42,7 +42,7 @@ KEEP_JOURNAL: Final = (
 
 def suggestions(adapters: Sequence[Adapter], root: Path = ROOT) -> Iterator[Check]:
     """Wi-Fi counts only where no cable is connected."""
-    yield from _offline_cores(root)
+    yield from _power_mode(root)
     yield from _governor(root)
     yield from _memory_governor(root)
     yield from _sdram(root)
@@ -59,28 +59,38 @@ def swarm_suggestions(adapters: Sequence[Adapter], status: DaemonStatus) -> Iter
 
 
 def _suggestion(found: str, command: str, source: str) -> Check:
-    return Check("suggestion", f"{found}.\n   {command}\n   Source: {source}")
+    """`command` gets a line of its own, which can be pasted into a shell."""
+    lines = f"{found}.", command, f"Source: {source}"
+    return Check("suggestion", "\n   ".join(filter(None, lines)))
 
 
 def _chips(root: Path) -> list[str]:
     return text(root / "sys/firmware/devicetree/base/compatible").split("\0")
 
 
-def _offline_cores(root: Path) -> Iterator[Check]:
-    """A Jetson's power mode switches cores off, in some models by default."""
-    if not (offline := offline_cpus(root)):
-        return
-    cpus = ",".join(map(str, offline))
+def _power_mode(root: Path) -> Iterator[Check]:
+    """A Jetson's power mode switches cores off or caps their clock, in some models by default."""
+    cpus = ",".join(map(str, offline_cpus(root)))
     found = f"offline CPU cores ({cpus}) make this device slower than `coeld plan` predicts"
-    if any(chip.startswith("nvidia,tegra") for chip in _chips(root)):
+    if not any(chip.startswith("nvidia,tegra") for chip in _chips(root)):
+        if cpus:
+            advice = f"{found}. Run this, and restart coeld"
+            yield _suggestion(advice, f"sudo chcpu --enable {cpus}", f"/{CPU}/online")
+    elif cause := found if cpus else _capped_clock(root):
         yield _suggestion(
-            found,
-            "sudo nvpmodel -q shows the power mode. Choose one with all cores from "
-            "/etc/nvpmodel.conf, set it with sudo nvpmodel -m ID, and restart coeld.",
+            f"{cause}. Choose the fastest mode in /etc/nvpmodel.conf, set it with "
+            "`sudo nvpmodel -m ID`, and restart coeld. This shows the present one",
+            "sudo nvpmodel -q",
             "NVIDIA Jetson Linux Developer Guide, Platform Power and Performance",
         )
-    else:
-        yield _suggestion(found, f"sudo chcpu --enable {cpus}, and restart coeld", f"/{CPU}/online")
+
+
+def _capped_clock(root: Path) -> str:
+    for policy in sorted(matching(root, f"{CPU}/cpufreq/policy*")):
+        allowed, full = (number(f"{policy}/{name}_max_freq") for name in ("scaling", "cpuinfo"))
+        if 0 < allowed < full:
+            return f"the power mode caps the CPU at {allowed // 1000:,} of {full // 1000:,} MHz"
+    return ""
 
 
 def _governor(root: Path) -> Iterator[Check]:
@@ -131,10 +141,11 @@ def _retransmission(wired: Sequence[Adapter]) -> Iterator[Check]:
         if "rto_min" not in route
     ]
     if changes or not routes:
-        instead = f", or run after each boot: {' && '.join(changes)}" if changes else "."
+        instead = ", or run this after each boot" if changes else ""
         yield _suggestion(
-            "this kernel resends a lost packet only after 200 ms, and the answer pauses that long",
+            "this kernel resends a lost packet only after 200 ms, and the answer pauses that long. "
             f"Install Linux 6.15 or newer{instead}",
+            " && ".join(changes),
             "https://docs.kernel.org/networking/ip-sysctl.html (tcp_rto_min_us)",
         )
 
@@ -170,9 +181,10 @@ def _sdram(root: Path) -> Iterator[Check]:
     configured = _eeprom_banklow()
     if configured not in ("", "0", best) or "numa=fake=" not in command_line:
         yield _suggestion(
-            "the SDRAM banks are not interleaved in the best way, which costs memory bandwidth",
-            f"sudo rpi-eeprom-config --edit, set SDRAM_BANKLOW={best}, and reboot. A bootloader "
-            "from 2024 or earlier needs sudo rpi-eeprom-update -a first.",
+            "the SDRAM banks are not interleaved in the best way, which costs memory bandwidth. "
+            "A bootloader from 2024 or earlier needs `sudo rpi-eeprom-update -a` first. Set "
+            f"SDRAM_BANKLOW={best} with this, and reboot",
+            "sudo rpi-eeprom-config --edit",
             "https://github.com/raspberrypi/documentation/pull/4152",
         )
 
@@ -209,8 +221,9 @@ def _link(adapter: Adapter) -> Iterator[Check]:
     name = adapter.name
     if 0 < adapter.mbit_per_s < 1000:
         yield _suggestion(
-            f"{name} runs at {adapter.mbit_per_s} Mbit/s, which slows down work with other devices",
-            f"Use a cable with all eight wires and a gigabit switch, then check: ethtool {name}",
+            f"{name} runs at {adapter.mbit_per_s} Mbit/s, which slows down work with other "
+            "devices. Use a cable with all eight wires and a gigabit switch, and check with this",
+            f"ethtool {name}",
             f"/sys/class/net/{name}/speed; `coeld plan` predicts the speed with each kind of link",
         )
     if better_us := _better_coalescing_us(adapter):

@@ -341,7 +341,7 @@ def suggest_kv_bits(used: int, automatic: int) -> Iterator[Check]:
             if automatic == 8
             else "the 8-bit KV cache may make this model's answers worse"
         )
-        yield Check("suggestion", f'{why}: set engine.kv_cache_bits = "auto"')
+        yield Check("suggestion", f'{why}: write `kv_cache_bits = "auto"` under [engine]')
 
 
 def _suggest_gpu(config: Config, sensors: SensorsStatus) -> Iterator[Check]:
@@ -350,7 +350,7 @@ def _suggest_gpu(config: Config, sensors: SensorsStatus) -> Iterator[Check]:
         yield Check(
             "suggestion",
             "the GPU may read prompts faster, though answers then differ slightly: "
-            f'set engine.gpu = "auto", and run: {install_command()}',
+            f'write `gpu = "auto"` under [engine], and run: {install_command()}',
         )
 
 

@@ -24,7 +24,9 @@ NUMA = "numa_policy=interleave numa=fake=8"
 def commands(root: Path, *adapters: Adapter) -> list[str]:
     found = list(suggestions(adapters, root))
     assert all(not check.advice and "\n   Source: " in check.found for check in found)
-    return [check.found.splitlines()[1].strip() for check in found]
+    lines = [check.found.splitlines()[1].strip() for check in found]
+    assert not [line for line in lines if re.search(r", |\.$|^[A-Z]", line)], "prose in a command"
+    return lines
 
 
 @pytest.mark.parametrize(
@@ -64,13 +66,14 @@ def test_the_bank_setting_is_named_where_it_would_help(
     if eeprom is not None:
         (tmp_path / "rpi-eeprom-config").write_text(f"#!/bin/sh\necho '[all]\n{eeprom}'\n")
         (tmp_path / "rpi-eeprom-config").chmod(0o755)
-    assert [wanted in command for command in commands(tmp_path)] == [True] * bool(wanted)
+    assert commands(tmp_path) == ["sudo rpi-eeprom-config --edit"] * bool(wanted)
+    assert all(wanted in check.found for check in suggestions((), tmp_path))
 
 
 def test_each_slow_setting_of_a_link_has_its_command(tmp_path) -> None:
     wifi = Adapter("wlan0", wireless=True, power_save=True)
     slow, *rest = commands(tmp_path, Adapter("eth0", False, 100, 49, eee=True), wifi)
-    assert "gigabit switch" in slow
+    assert slow == "ethtool eth0"
     assert rest == ["sudo ethtool -C eth0 rx-usecs 4", "sudo ethtool --set-eee eth0 eee off"]
     assert commands(tmp_path, wifi) == ["sudo iw dev wlan0 set power_save off"]
     assert commands(tmp_path, Adapter("eth0", False, 1000, 4), Adapter("virtual")) == []
@@ -200,12 +203,21 @@ def test_a_kernel_that_resends_late_is_named_until_the_route_corrects_it(
         monkeypatch.setattr(retransmission, "TCP_RTO_MIN_US", option)
         (tmp_path / "ip").write_text(f"#!/bin/sh\necho '{routes}'\n")
         (tmp_path / "ip").chmod(0o755)
-        return re.findall("Install Linux 6.15 or newer(.*)", doctor(Adapter("eth0"), *late))
+        return re.findall(
+            "(?s)Install Linux 6.15 or newer(.*?)\n +Source", doctor(Adapter("eth0"), *late)
+        )
 
     accepted, refused = socket.TCP_NODELAY, 9999
-    command = f", or run after each boot: sudo ip route change {route} rto_min 8ms"
+    command = f", or run this after each boot.\n   sudo ip route change {route} rto_min 8ms"
     assert suggested(refused, f"{others}\n{route} ", 0) == [command]
     assert suggested(refused, "", 0) == ["."]
     assert suggested(refused, f"{route} rto_min lock 8ms", 0) == []
     assert suggested(refused, route) == [], "a device alone sends nothing"
     assert suggested(accepted, route, 0) == []
+
+
+@pytest.mark.parametrize(("board", "khz"), [(ORIN_NX, 1344000), (ORIN_NX, 1728000), ("", 1344000)])
+def test_a_jetson_whose_power_mode_caps_the_clock_is_told_so(tmp_path, board, khz) -> None:
+    clocks = {f"{POLICY}/scaling_max_freq": str(khz), f"{POLICY}/cpuinfo_max_freq": "1728000"}
+    imitate(tmp_path, clocks | {"sys/firmware/devicetree/base/compatible": board})
+    assert commands(tmp_path) == ["sudo nvpmodel -q"] * (board == ORIN_NX and khz < 1728000)
