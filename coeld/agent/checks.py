@@ -141,7 +141,7 @@ def _budget(status: DaemonStatus) -> Iterator[Check]:
 def _gpu(names: list[str], gpu: GpuStatus) -> Iterator[Check]:
     if names or gpu.state != "off":
         found = ": ".join(filter(None, (", ".join(names), gpu.describe())))
-        advice = 'The CPU computes instead. See docs/gpu.md, or set engine.gpu = "off".'
+        advice = 'The CPU computes instead. See docs/gpu.md, or write `gpu = "off"` under [engine].'
         yield Check("gpu", found, advice if gpu.state in FAILED_STATES else "")
 
 

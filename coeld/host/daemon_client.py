@@ -77,6 +77,12 @@ def post_json(path: Path, url: str, body: Any = None) -> dict[str, Any]:
         return dict(json.load(response))
 
 
+def delete(path: Path, url: str, body: Any) -> None:
+    """Raises CoeldError."""
+    with _request(path, "DELETE", url, body):
+        pass
+
+
 def get_status(path: Path, answer_s: float = ANSWER_S, model: str = "") -> DaemonStatus:
     """Returns /status, about `model` if that is open. Raises CoeldError."""
     query = f"?model={quote(model)}" if model else ""

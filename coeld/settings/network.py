@@ -13,6 +13,8 @@ from coeld.settings.toml_text import Secret, without_password
 
 DEVICE_PORT: Final = 1884
 HOST_NAME: Final = re.compile(r"(?![\d.]+\Z)(?=.{1,253}\Z)([\w-]{1,63}\.)*[\w-]{1,63}\.?")
+GOSSIPED_HOST: Final = re.compile(r"[A-Za-z0-9._:%-]{0,253}")
+"""Other devices ignore a device that tells them any other address."""
 
 
 class NetworkSettings(Struct, frozen=True):
@@ -58,7 +60,8 @@ class SwarmSettings(Struct, frozen=True):
     """Devices to start from, as "host" or "host:mqtt_port". One that is up is enough."""
     discovery: Literal["mdns", "off"] = "mdns"
     """"mdns" = announce this device and find others on the local network. "off" = use only the
-    neighbours named here."""
+    neighbours named here; only `coeld invite`, and `coeld join CODE` without --at, still use mDNS,
+    and say so."""
     brokers: tuple[Text, ...] = ()
     """Use these MQTT brokers, as "mqtt://host:port" or "mqtts://user:password@host:port". With
     several, each that is up is used, so that no device waits for a broker that is gone."""
@@ -170,8 +173,10 @@ def check(network: NetworkSettings, swarm: SwarmSettings, api_port: int) -> None
     for address in swarm.neighbours:
         split_address("swarm.neighbours", address)
     for address in network.announce:
-        announced = _address(split_address("network.announce", address)[0])
-        if announced is not None and (announced.is_unspecified or announced.is_multicast):
+        host = split_address("network.announce", address)[0]
+        announced = _address(host)
+        is_nobody = announced is not None and (announced.is_unspecified or announced.is_multicast)
+        if is_nobody or not GOSSIPED_HOST.fullmatch(host):
             raise ConfigError(
                 f"network.announce = {address!r}: name an address that other devices can connect "
                 "to, such as that of the container's host."
@@ -189,7 +194,8 @@ def check(network: NetworkSettings, swarm: SwarmSettings, api_port: int) -> None
             "from each other."
         )
     named = network.allow_unencrypted and not re.fullmatch(r"[\d./]+", network.host)
-    if not (named or network.host in ("", "localhost") or _address(network.host)):
+    is_host = named or network.host in ("", "localhost") or _address(network.host)
+    if not (is_host and GOSSIPED_HOST.fullmatch(network.host)):
         raise ConfigError(f"network.host = {network.host!r}: is not a device's address.")
     if network.host in ("", "0.0.0.0", "::"):
         raise ConfigError(

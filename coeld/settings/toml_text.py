@@ -31,14 +31,16 @@ TOO_LONG: Final = "the number is too long"
 MISTAKES: Final = {
     "[\u201c\u201d\u201e\u2018\u2019]": 'put text between straight quotes, "like this"',
     "(?i)(yes|on|true|no|off|false)\\b": "write true or false, in lower case",
+    r"\d{1,3}(,\d{3})+\b": "write {digits}",
     r"[\d_]+,\d": "write a point instead of the comma, and no thousands separator",
-    r"\d+[ ']\d{3}": "write the number without thousands separators",
+    r"\d+([ ']\d{3})+": "write {digits}",
     r"\d+\.\d+\.": "write an address between quotes, a number without thousands separators",
     r"[\d_.]+ ?[a-zA-Z]": 'write the number alone, in the key\'s unit, or "2 GB" for a size',
     r'".*\\': r"write \\ instead of \, or put the text between single quotes",
     r"[^\W\d]": "put text between quotes",
 }
-"""Maps the beginnings of values that are not valid TOML to advice."""
+"""Maps the beginnings of values that are not valid TOML to advice. {digits} stands for the digits
+of the match."""
 
 
 class Override(NamedTuple):
@@ -128,10 +130,13 @@ def _problems(table: Any, kind: Any, prefix: str, nested: list[str]) -> Iterator
     known = _keys(kind)
     for name, value in table.items():
         key, wanted = prefix + name, known.get(name)
-        if wanted is None and value != {}:
+        if wanted is None and (meant := _dotted_key(name, value, nested)):
+            yield f"{prefix}{meant}", f"{meant} is under [{prefix[:-1]}]. {_placed(meant, value)}"
+        elif wanted is None and value != {}:
             here = [prefix + one for one in known]
             near = [one for one in nested if one.endswith(f".{name}")]
-            near = near or get_close_matches(key, [*here, *nested])
+            own = [prefix + one for one in get_close_matches(name, known)]
+            near = near or own or get_close_matches(key, nested)
             hint = f"Did you mean {near[0]}?" if near else f"Known here: {', '.join(here)}."
             yield key, f"unknown key {key}. {hint}"
         elif _keys(wanted) and isinstance(value, dict):
@@ -145,6 +150,19 @@ def _problems(table: Any, kind: Any, prefix: str, nested: list[str]) -> Iterator
     for field in structs.fields(kind):
         if field.required and field.name not in table:
             yield prefix[:-1], f"the key {prefix}{field.name} is missing."
+
+
+def _dotted_key(name: str, value: Any, nested: list[str]) -> str:
+    """Returns the key that was meant, if one like api.tcp_port was written inside a section."""
+    keys = (f"{name}.{inner}" for inner in (value if isinstance(value, dict) else ()))
+    return next((key for key in keys if key in nested), "")
+
+
+def _placed(key: str, table: dict[str, Any]) -> str:
+    """Says how to write a key. Only numbers and truth values are repeated: text may be secret."""
+    section, _, name = key.partition(".")
+    shown = str(table[name]).lower() if isinstance(table[name], int | float) else "…"
+    return f"Write `{name} = {shown}` under [{section}]."
 
 
 def _keys(kind: Any) -> dict[str, Any]:
@@ -284,4 +302,7 @@ def _common_mistake(line: str) -> str:
     if re.match(r"[\w.-]+\s*:\s", line):
         return "write key = value, with = instead of the colon"
     value = line.partition("=")[2].strip()
-    return next((advice for start, advice in MISTAKES.items() if re.match(start, value)), "")
+    for start, advice in MISTAKES.items():
+        if found := re.match(start, value):
+            return advice.format(digits=re.sub(r"\D", "", found[0])[:40])
+    return ""

@@ -1,6 +1,7 @@
 """Defines and resolves the arguments that several commands share."""
 
 import argparse
+import os
 import shlex
 import sys
 from collections.abc import Callable
@@ -56,13 +57,14 @@ def threads_of(args: argparse.Namespace) -> int:
     return choose_threads(places(Config()).state_dir, threads=args.threads or 0)
 
 
-def store_of(args: argparse.Namespace) -> Store:
-    """Returns `--store`, or the store of a daemon with this configuration. Raises ConfigError."""
+def store_of(args: argparse.Namespace, to_change: bool = False) -> Store:
+    """Returns `--store`, or the store of a daemon with this configuration. Raises ConfigError. A
+    broken agent.toml is ignored if the command only reads, or if its store is named."""
     named = getattr(args, "config", None)
     try:
         config = load(named)
     except ConfigError as exc:
-        if named:
+        if named or (to_change and not (args.store or os.environ.get("COELD_STORE"))):
             raise
         print(f"coeld: ignoring the configuration: {exc}", file=sys.stderr)
         config = Config()

@@ -40,6 +40,14 @@ def warn_of_versions(path: Path) -> None:
                 print(f"coeld: {check.name} {check.found}. {check.advice}", file=sys.stderr)
 
 
+def wait_for_answers(path: Path, reason: str) -> None:
+    """Waits until the daemon has no request, and says why. Raises CoeldError."""
+    if get_status(path).requests:
+        print(f"coeld: waiting for answers to end, because {reason}", file=sys.stderr, flush=True)
+        while get_status(path).requests:
+            time.sleep(POLL_S)
+
+
 def stream_with_retries(
     path: Path, url: str, body: dict[str, Any], wait_s: float
 ) -> Iterator[dict[str, Any]]:

@@ -206,7 +206,7 @@ def test_commands_are_not_sent_to_the_model(device: Device, tmp_path: Path) -> N
         ("/?", "earlier messages"),
         ("/model biscuit", "coeld: "),
         (f"/model {name}", f"The chat uses {name}."),
-        ("/set parameter seed 1", "/help lists"),
+        ("/set parameter seed 1", "write /set system TEXT or"),
         ("/set parameter temperature 0.5", "The temperature is 0.5."),
         ("/set temperature hot", "from 0 to 2"),
     ]:

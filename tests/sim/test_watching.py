@@ -123,7 +123,7 @@ def test_a_model_that_one_device_holds_or_none_is_explained() -> None:
     world = started(0, granite(), [spec(granite(), 1.2)] * 2, WIFI)
     text = explained(world, world.device(0))
     assert "100 %, sharing would not be faster" in text
-    assert "a full copy: it answers faster alone" in text
+    assert "100 %, answers alone" in text
 
     world = world_of(0, granite(), [spec(granite(), 0.1, offloads=False)] * 2)
     world.start_all()

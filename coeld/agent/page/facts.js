@@ -52,6 +52,7 @@ function device(status, others, member, layers, groups, links) {
   const served = servedBytes(status.node, node) + otherBytes;
   const own = node === me ? status.sensors.heat?.celsius : 0;
   const path = status.network.paths.find((one) => one.node === node);
+  const alone = status.node.routes.answering_alone?.includes(node);
   const where = (holds) => groups.flatMap((group, at) => (holds(group, at) ? [at] : []));
   return {
     node, here, mine: node === me, state: member.status, colour: colourOf(node),
@@ -59,7 +60,7 @@ function device(status, others, member, layers, groups, links) {
     layers: where((group) => group.length === 1 && computes(group, node)),
     partial: where((group) => group.length > 1 && computes(group, node)),
     standby: where((group, at) => group.length && !computes(group, node) && layers[at].has(node)),
-    share: Math.round((100 * groups.flat().reduce((sum, one) => sum + (one.node === node ? one.share : 0), 0)) / (groups.length || 1)),
+    share: alone ? 100 : Math.round((100 * groups.flat().reduce((sum, one) => sum + (one.node === node ? one.share : 0), 0)) / (groups.length || 1)),
     otherBytes,
     heldBytes: member.offload_bytes ? Math.min(served, member.memory_budget_bytes) : served,
     onDiskBytes: member.offload_bytes ? Math.max(0, served - member.memory_budget_bytes) : 0,
@@ -67,7 +68,7 @@ function device(status, others, member, layers, groups, links) {
     budgetBytes: member.memory_budget_bytes,
     load: member.cpu_load_percent,
     celsius: own || member.celsius || 0,
-    alone: status.node.routes.answering_alone?.includes(node),
+    alone,
     link: links.get(node),
     path,
     trouble: (here && path && (path.lost_cable ? "lost its cable link" : !path.address && "no direct link")) || "",

@@ -76,6 +76,8 @@ def chat(arguments: argparse.Namespace) -> None:
             print(f"The system prompt is {'set' if found[1] else 'removed'}.", file=sys.stderr)
         elif found := SET_TEMPERATURE.fullmatch(word):
             _set_temperature(found[1], arguments)
+        elif word.partition(" ")[0] == "/set":
+            print("coeld: write /set system TEXT or /set temperature T.", file=sys.stderr)
         elif COMMAND.fullmatch(word):
             print(f"coeld: there is no {word}; /help lists the commands.", file=sys.stderr)
         elif word:

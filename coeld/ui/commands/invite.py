@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from coeld.errors import StartError, Unavailable
-from coeld.host.daemon_client import STATUS_S, daemon_status, post_json
+from coeld.host.daemon_client import STATUS_S, daemon_status, get_status, post_json
 from coeld.host.places import places
 from coeld.host.state_dir import locked
 from coeld.settings.config import load
 from coeld.trust import join_token, swarm_key
 from coeld.trust.join_token import VALID_S, VALID_S_MAX, Token
-from coeld.ui.client import POLL_S, add_socket_options, socket_of
+from coeld.ui.client import POLL_S, add_socket_options, socket_of, wait_for_answers
 
 UNIT_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 24 * 3600}
 
@@ -54,11 +54,19 @@ def run(arguments: argparse.Namespace) -> None:
         body = {"id": arguments.revoke}
         answer, show = post_json(socket_of(arguments), "/tokens/revoke", body), _show_revoked
     else:
+        _prepare_first_key(socket_of(arguments))
         answer, show = post_json(socket_of(arguments), "/invite"), _show_code
     if arguments.json:
         print(json.dumps(answer))
     else:
         show(answer)
+
+
+def _prepare_first_key(path: Path) -> None:
+    """A daemon without a key makes one, and then restarts, which would end long answers."""
+    if not get_status(path, STATUS_S).network.encrypted:
+        wait_for_answers(path, "the first invitation restarts the daemon")
+        print("The daemon restarts with encryption, and loads its model again.", file=sys.stderr)
 
 
 def _duration_s(text: str) -> int:
@@ -86,6 +94,7 @@ def _create_token(arguments: argparse.Namespace) -> dict[str, Any]:
 
 def _ask_daemon(path: Path, valid_s: int) -> dict[str, Any]:
     """A daemon without a key makes one, and has addresses for the token only after its restart."""
+    _prepare_first_key(path)
     deadline = time.monotonic() + STATUS_S
     while True:
         try:
@@ -121,6 +130,7 @@ def _show_code(answer: dict[str, Any]) -> None:
     print(f"On the new device, within {answer['valid_s'] / 60:.0f} minutes:\n")
     print(f"    coeld join {answer['code']}\n")
     print("The code is for one device. When that has joined, ask for the next one.")
+    print("Until then, this device announces the invitation by mDNS.")
 
 
 def _show_token(answer: dict[str, Any]) -> None:

@@ -13,7 +13,7 @@ from coeld.host.places import places
 from coeld.settings.config import Config, load
 from coeld.trust import join_token
 from coeld.trust.join_token import Token
-from coeld.ui.client import add_socket_options, socket_of
+from coeld.ui.client import add_socket_options, socket_of, wait_for_answers
 from coeld.ui.models.conflicts import own_models, report_after_joining
 
 
@@ -37,7 +37,11 @@ def run(arguments: argparse.Namespace) -> None:
     path = socket_of(arguments)
     status = daemon_status(path)
     brought = own_models(status, arguments.config)
+    if isinstance(secret, str) and not arguments.at:
+        print("Looking for the inviting device by mDNS; --at avoids that.", file=sys.stderr)
     if status:
+        if not status.network.encrypted:
+            wait_for_answers(path, "joining restarts the daemon")
         body = {"token": secret.text} if isinstance(secret, Token) else {"code": secret}
         done = post_json(path, "/join", body | {"at": arguments.at})
         swarm, replaced = done["swarm"], done.get("replaced_aliases", [])
@@ -55,7 +59,7 @@ def run(arguments: argparse.Namespace) -> None:
     if brought:
         print(
             f"It brings these models, which other members may copy: {', '.join(brought)}. If you "
-            "had deleted one from the swarm, delete it again on the web page or with /api/delete."
+            "had deleted one from the swarm, delete it again: coeld model rm NAME --everywhere"
         )
         report_after_joining(path)
 

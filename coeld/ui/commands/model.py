@@ -1,6 +1,7 @@
 """`coeld model` adds, lists, aliases and removes the models of this device."""
 
 import argparse
+import shlex
 import sys
 import time
 from contextlib import suppress
@@ -9,7 +10,7 @@ from typing import Any, Final
 
 from coeld.agent.alias_file import add_aliases, read_aliases, set_own_defaults
 from coeld.errors import CoeldError, UnknownModel
-from coeld.host.daemon_client import STATUS_S, daemon_status, get_json
+from coeld.host.daemon_client import STATUS_S, daemon_status, delete, get_json
 from coeld.importing.install import PARTS, usable_source
 from coeld.importing.install_options import InstallOptions
 from coeld.importing.own_template import OwnTemplate, read_own_template
@@ -43,6 +44,7 @@ SOURCES: Final = (
     "NAME[:TYPE] from `coeld model list`, [hf:]ORG/NAME[@REVISION][:QUANT], a Hugging Face URL, a "
     "GGUF file, a Hugging Face folder, or a model that Ollama has here"
 )
+RETURNS: Final = ", so this device fetches it again whenever the swarm has it open"
 INTERRUPTED: Final = 130
 """Shells use this exit status after Ctrl-C."""
 
@@ -97,14 +99,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     remove.add_argument(
         "--unfinished", action="store_true", help="only what an interrupted `add` has left"
     )
-    remove.add_argument("--force", action="store_true", help="even if it has an alias")
-    remove.set_defaults(run=_remove, socket=None)
+    how = remove.add_mutually_exclusive_group()
+    how.add_argument("--force", action="store_true", help="even if it has an alias")
+    how.add_argument(
+        "--everywhere", action="store_true", help="from all members, also those that are away"
+    )
+    remove.add_argument("--socket", type=Path, metavar="PATH", help="of the daemon to ask")
+    remove.set_defaults(run=_remove)
 
 
 def _add(args: argparse.Namespace) -> int:
     check_precision_arguments(args)
     template = read_own_template(args.chat_template) if args.chat_template else None
-    store = store_of(args)
+    store = store_of(args, to_change=True)
     source = usable_source(args.model, lambda line: print(line, file=sys.stderr), template)
     start = time.monotonic()
     name = model_name(args.name) if args.name else name_after(source.label)
@@ -136,7 +143,7 @@ def _suggest(store: Store, manifest: Manifest, where: str) -> None:
     if obstacle := obstacle_of(manifest, store):
         print(f"{name} {obstacle}\ntry: coeld bench {name}{where}")
     else:
-        print(f"try: coeld bench {name}{where}, or coeld run {name}{where}")
+        print(f"try: coeld bench {name}{where}\nor: coeld run {name}{where}")
 
 
 def _options(
@@ -176,12 +183,13 @@ def _report(store: Store, manifest: Manifest, seconds: float) -> None:
     shape, size = manifest.shape, sum(ref.bytes for ref in manifest.blobs())
     cut = f" in {shape.slices} slices each" if shape.slices > 1 else ""
     cut += f" in {shape.stripes} stripes each" if shape.stripes > 1 else ""
-    cut += "".join(f", with a {what}" for part, what in PARTS.items() if getattr(manifest, part))
+    experts = "" if shape.top_k == shape.experts else f" of {shape.routed} experts{cut}"
+    parts = "".join(f", with a {what}" for part, what in PARTS.items() if getattr(manifest, part))
     if manifest.version > 1:
         print(f"version {manifest.version}: running devices switch to it, see coeld status")
     print(
         f"{manifest.name}: {size_text(size)} in {store.root}, "
-        f"{shape.layers} layers of {shape.routed} experts{cut}, {seconds:.1f} s"
+        f"{shape.layers} layers{experts}{parts}, {seconds:.1f} s"
     )
 
 
@@ -221,7 +229,7 @@ def _changed_defaults(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _copy(args: argparse.Namespace) -> None:
-    store = store_of(args)
+    store = store_of(args, to_change=True)
     alias, label = parse_alias(args.alias)
     rows = _daemons_rows(args, store)
     names = {*stored_names(store), *rows}
@@ -251,13 +259,23 @@ def _copy(args: argparse.Namespace) -> None:
 
 
 def _remove(args: argparse.Namespace) -> None:
-    store, alias = store_of(args), alias_name(args.name)
+    if args.everywhere:
+        _remove_everywhere(args)
+        return
+    store, alias = store_of(args, to_change=True), alias_name(args.name)
     aliases = targets(read_aliases(store), {*stored_names(store), *_daemons_rows(args, store)})
     if alias in aliases and not args.unfinished:
         add_aliases(store, [next_entry(read_aliases(store), alias, "")])
         print(f"removed the alias {alias}; {aliases[alias]} stays")
     else:
         _remove_model(args, store, {} if args.force or args.unfinished else aliases)
+
+
+def _remove_everywhere(args: argparse.Namespace) -> None:
+    if args.unfinished:
+        args.wrong("--unfinished concerns only this device: leave --everywhere out")
+    delete(socket_of(args), "/api/delete", {"model": args.name})
+    print(f"removed {args.name} from the swarm; members that are away delete it when they return")
 
 
 def _remove_model(args: argparse.Namespace, store: Store, aliases: dict[str, str]) -> None:
@@ -283,7 +301,17 @@ def _remove_model(args: argparse.Namespace, store: Store, aliases: dict[str, str
         set_own_defaults(store, args.name, NO_DEFAULTS)
     print(f"removed {args.name} from {store.root}")
     if len(holders) > 1:
-        print("Other devices still have it: /api/delete removes it everywhere.", file=sys.stderr)
+        returns = "" if isinstance(kept, Encoders) else RETURNS
+        words = "coeld", "model", "rm", args.name, "--everywhere", *_daemon_option(args)
+        print(f"Other devices still have it{returns}. To remove it from all:", file=sys.stderr)
+        print(f"    {shlex.join(words)}", file=sys.stderr)
+
+
+def _daemon_option(args: argparse.Namespace) -> list[str]:
+    """Returns the option by which a suggested command reaches the same daemon."""
+    if args.socket:
+        return ["--socket", str(args.socket)]
+    return ["--config", str(args.config)] if args.config else []
 
 
 def _is_answering(args: argparse.Namespace, store: Store) -> bool:

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import astuple
 
@@ -38,6 +38,9 @@ from coeld.ui.render.columns import printable
 from coeld.ui.render.plan_tables import as_json, show, show_known
 from coeld.wire.status import DaemonStatus
 from coeld.wire.workload import USERS_MAX, WorkloadSummary
+
+QUICK_DEVICES: Final = 4
+"""With more devices, a plan can take many seconds."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -77,7 +80,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--budget-mb", type=integer_in_range(), metavar="N", help="memory.budget_mb of every device"
     )
-    parser.add_argument("--split", action="store_true", help="allow pipeline parallelism")
+    parser.add_argument(
+        "--split",
+        action="store_true",
+        help="use tensor parallelism wherever it decodes faster, however little",
+    )
     parser.add_argument(
         "--prompt-tokens",
         type=integer_in_range(),
@@ -143,6 +150,10 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.budget_mb:
         budget_bytes = arguments.budget_mb * 1_000_000
         machines = tuple(replace(machine, budget_bytes=budget_bytes) for machine in machines)
+    if status is None:
+        _warn_of_budgets(machines)
+    if len(machines) > QUICK_DEVICES and sys.stderr.isatty():
+        print(f"Searching layouts for {len(machines)} devices ...", file=sys.stderr)
     name, context = arguments.model or _running(status), arguments.context_tokens
     found, shape, bits, quant, entry = _subject(name, arguments, machines)
     if status and any(member.requantize_off for member in status.node.members):
@@ -174,6 +185,15 @@ def run(arguments: argparse.Namespace) -> int:
         tables = arguments.verbose or not sys.stdout.isatty()
         show(plan, shape, bits, quant, needed, smaller, tables)
     return 0 if plan.fits else 3
+
+
+def _warn_of_budgets(machines: Sequence[Machine]) -> None:
+    if short := next((m for m in machines if m.available_bytes < m.budget_bytes), None):
+        print(
+            f"warning: {short.name} has {short.available_bytes / 1e6:,.0f} MB available, less than "
+            f"its budget of {short.budget_bytes / 1e6:,.0f} MB. The plan assumes a larger device.",
+            file=sys.stderr,
+        )
 
 
 def _subject(model: str, arguments: argparse.Namespace, machines: Sequence[Machine]) -> _Subject:

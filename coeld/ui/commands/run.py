@@ -58,7 +58,7 @@ def run(args: argparse.Namespace) -> None:
     if status and not args.store:
         store = Store(Path(status.agent.store_dir), status.storage.reserve_bytes)
     else:
-        store = store_of(args)
+        store = store_of(args, to_change=True)
     args.model = _installed(args, store, status)
     with _daemon(args, store) as args.socket:
         if question.strip():

@@ -31,7 +31,8 @@ def auction_text(status: AuctionStatus) -> str:
     def name(node: NodeId) -> str:
         return shortened(status.names.get(node, node))
 
-    bids = _bids(status.round, name) if status.round else ()
+    alone = sum(offer.replica for offer in status.offers)
+    bids = _bids(status.round, name, alone) if status.round else ()
     parts = _opening(status), _offers(status, name), bids, _owners(status, name)
     return "\n\n".join(filter(None, ("\n".join(lines) for lines in parts)))
 
@@ -83,10 +84,11 @@ def _award(offer: OfferStatus) -> str:
         return "-"
     if offer.share:
         return f"{100 * offer.share:.0f} %, {offer.reason}"
-    return f"{'a full copy' if offer.replica else 'nothing'}: {offer.reason}"
+    return "100 %, answers alone" if offer.replica else f"nothing: {offer.reason}"
 
 
-def _bids(last: RoundStatus, name: Namer) -> Iterator[str]:
+def _bids(last: RoundStatus, name: Namer, alone: int) -> Iterator[str]:
+    """`alone` counts the devices that get a full copy besides the winner's layout."""
     rows = [("bid", "price", "decode", "prefill", "result")]
     rows += [
         (
@@ -94,7 +96,8 @@ def _bids(last: RoundStatus, name: Namer) -> Iterator[str]:
             f"{bid.price_ns / 1e6:.1f} ms",
             f"{bid.decode_tokens_per_s:.1f} tok/s" if bid.decode_tokens_per_s else "-",
             f"{bid.prefill_tokens_per_s:.0f} tok/s" if bid.prefill_tokens_per_s else "-",
-            f"{_outcome(bid, last)}: {_structure(bid, name)}",
+            f"{_outcome(bid, last)}: {_structure(bid, name)}"
+            + (f", and a full copy on {alone} more" if alone and bid.outcome == "won" else ""),
         )
         for bid in last.bids
     ]

@@ -45,7 +45,7 @@ def test_a_file_is_added_listed_and_removed(place: Path, tiny_gguf: Path, capsys
     assert run("add", str(tiny_gguf), "--name", "mine") == 0
     said = capsys.readouterr()
     assert "mine: " in said.out
-    assert "of 8 experts" in said.out
+    assert ", 3 layers, " in said.out
     assert "try: coeld bench mine" in said.out
     assert "importing 100 %" in said.err
 

@@ -96,7 +96,7 @@ def test_doctor_suggests_a_gpu_that_it_finds_and_names_one_that_has_failed(tmp_p
     assert found == [("Intel GPU", None), ("AMD GPU", 7 * GB)]
     sensors = Sensors(0, 0, tmp_path, tmp_path).status()
     (suggestion,) = _suggest_gpu(parse(""), sensors)
-    assert ('engine.gpu = "auto"' in suggestion.found, suggestion.advice) == (True, "")
+    assert ('`gpu = "auto"` under' in suggestion.found, suggestion.advice) == (True, "")
     assert not [*_suggest_gpu(parse('[engine]\ngpu = "auto"'), sensors)]
     *_, check = machine(sensors, GpuStatus("failed", "it has not answered for 30 s"))
     assert ("not answered" in check.found, "CPU computes" in check.advice) == (True, True)
