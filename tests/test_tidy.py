@@ -57,6 +57,7 @@ VOCABULARY = (
     "workload",
     "health",
     "fair_queue",
+    "device_names",
 )
 CORE = (
     *VOCABULARY,

@@ -270,9 +270,13 @@ def protocol_split(bus: BusStatus, members: Sequence[Named], state: State) -> Ve
 
 
 def _version_split(status: DaemonStatus, state: State) -> Verdict | None:
-    """Name the devices that this one cannot work with because of their version of coeld."""
+    """Name the devices that this one cannot work with because of their version or records."""
     if split := protocol_split(status.bus, incompatible(status), state):
         return split
+    names = {one.node: one for one in status.network.members if one.name}
+    if ignored := [names.get(m.node, m) for m in present(status) if m.node in status.bus.ignored]:
+        advice = f"{_sentence(status.bus.ignored[ignored[0].node])} Check agent.toml there."
+        return Verdict(state, f"This device ignores {_names(ignored)}.", advice)
     # Devices that still gossip may differ in their engines' protocol or numerics.
     avoided = status.engine.avoided
     if others := [one for one in other_versions(status) if one.node in avoided]:

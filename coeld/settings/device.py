@@ -2,9 +2,10 @@
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
 from coeld.settings.kinds import Hours, Megabytes, Text
+from coeld.wire.device_names import plain_name
 
 
 class DeviceSettings(Struct, frozen=True):
@@ -34,6 +35,9 @@ class DeviceSettings(Struct, frozen=True):
     """Megabytes (10^6 bytes) that the store may use. Above that, copies of weights that other
     devices serve are deleted, but never weights that this device needs or that no other serves. 0 =
     only disk_free_mb applies, and nothing is deleted."""
+
+    def __post_init__(self) -> None:
+        structs.force_setattr(self, "name", plain_name(self.name))
 
     @property
     def disk_reserve_bytes(self) -> int:

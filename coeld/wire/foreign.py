@@ -8,6 +8,7 @@ from msgspec import Raw, Struct
 
 from coeld.errors import FrameError
 from coeld.wire.demand import Counter
+from coeld.wire.device_names import is_plain
 from coeld.wire.records import VERSION, Name, Node
 
 JSON_START: Final = b'{"v":'
@@ -43,7 +44,7 @@ def foreign_sender(data: bytes, node: str) -> ForeignSender | None:
     try:
         for raw in msgspec.msgpack.decode(head.body, type=list[Raw]):
             record = msgspec.msgpack.decode(raw, type=_RecordHead)
-            if record.origin == node and record.name.isprintable():
+            if record.origin == node and is_plain(record.name):
                 return ForeignSender(data[0], record.name, _build_in(raw))
     except (ValueError, RecursionError):
         pass  # it is not a delta

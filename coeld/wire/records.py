@@ -46,6 +46,7 @@ from coeld.wire.demand import (
 )
 from coeld.wire.demand import VERSION_MAX as VERSION_MAX
 from coeld.wire.demand import Release as Release
+from coeld.wire.device_names import is_plain
 from coeld.wire.health import NO_RELAPSES, RelapseRecord
 from coeld.wire.pruning import NOT_MEASURED, PruningState
 from coeld.wire.rollout import NO_VERSIONS, Versions
@@ -462,8 +463,8 @@ def _check(message: Message) -> None:
 
 
 def _check_record(record: DeviceRecord) -> None:
-    _require(record.name.isprintable(), "a name is not printable")
-    _require(record.damaged_file.isprintable(), "a path is not printable")
+    _require(is_plain(record.name), "a name is not printable")
+    _require(is_plain(record.damaged_file), "a path is not printable")
     _require(all(a.node < b.node for a, b in pairwise(record.links)), "links are not ascending")
     _require(0 <= record.cores.percent <= 100, "a share of cores above all")
     _require(all(link.rtt_us <= link.rtt_p99_us for link in record.links), "a percentile too low")

@@ -94,6 +94,8 @@ class BusStatus(Struct, kw_only=True):
     broker_clients: int
     broker_refused: int
     malformed: dict[str, int]
+    ignored: dict[NodeId, str] = {}
+    """Says for each device whose record this one does not accept, what is wrong with it."""
     older: list[IncompatibleDevice] = []
     newer: list[IncompatibleDevice] = []
     apart: list[OtherSwarm] = []

@@ -49,7 +49,7 @@ from coeld.swarm.events import BrokersReached, Event, KeyChanging, MessageReceiv
 from coeld.swarm.perception.members import REKEY_S
 from coeld.trust import SEALED
 from coeld.wire.foreign import foreign_sender
-from coeld.wire.records import Message, decode, encode
+from coeld.wire.records import Message, encode
 from coeld.wire.status_network import BusLinkStatus, BusStatus, OtherSwarm
 
 if TYPE_CHECKING:
@@ -253,6 +253,7 @@ class ControlBus:
             broker_clients=self._broker.clients if self._broker else 0,
             broker_refused=self._broker.refused if self._broker else 0,
             malformed=dict(self._rejections.malformed),
+            ignored=dict(self._rejections.ignored),
             older=list(self._rejections.older.values()),
             newer=list(self._rejections.newer.values()),
             apart=list(self.apart.values()),
@@ -376,7 +377,7 @@ class ControlBus:
             if foreign := foreign_sender(plaintext, sender):
                 self._rejections.note_other_version(sender, link.address[0], foreign)
                 return
-            message = decode(plaintext)
+            message = self._rejections.decode(NodeId(sender), plaintext)
             if message.sender != sender or message.swarm != self._swarm.name:
                 raise FrameError("sender or swarm contradict the topic")
         except FrameError as exc:

@@ -9,13 +9,14 @@ from coeld.agent.bus.repeats import LOOP_COPIES
 from coeld.errors import FrameError
 from coeld.ids import NodeId
 from coeld.wire.foreign import ForeignSender
-from coeld.wire.records import VERSION
+from coeld.wire.records import VERSION, Delta, Message, decode
 from coeld.wire.status_network import IncompatibleDevice
 
 WARNING_INTERVAL_S: Final = 60.0
 """Malformed messages, and loops, are each logged at most once in this time."""
 SENDERS_MAX: Final = 32
 """At most so many senders are listed for each kind of rejection."""
+ERROR_CHARS_MAX: Final = 200
 
 log = logging.getLogger(__name__)
 
@@ -23,6 +24,8 @@ log = logging.getLogger(__name__)
 class Rejections:
     def __init__(self) -> None:
         self.malformed: Counter[str] = Counter()
+        self.ignored: dict[NodeId, str] = {}
+        """Holds the last error of each device whose own record has not been accepted since."""
         self.older: dict[str, IncompatibleDevice] = {}
         self.newer: dict[str, IncompatibleDevice] = {}
         self._quiet_until = -math.inf
@@ -38,6 +41,18 @@ class Rejections:
         if now >= self._quiet_until:
             self._quiet_until = now + WARNING_INTERVAL_S
             log.warning("ignored a malformed message from %s: %s", name, error)
+
+    def decode(self, sender: NodeId, data: bytes) -> Message:
+        """Decode a device's message, and note whether it is ignored. Raises FrameError."""
+        try:
+            message = decode(data)
+        except FrameError as exc:
+            if sender in self.ignored or len(self.ignored) < SENDERS_MAX:
+                self.ignored[sender] = str(exc)[:ERROR_CHARS_MAX]
+            raise
+        if isinstance(message, Delta) and any(each.origin == sender for each in message.records):
+            self.ignored.pop(sender, None)
+        return message
 
     def note_other_version(self, node: str, host: str, sender: ForeignSender) -> None:
         """List a device that speaks another version of the protocol, and log that once."""

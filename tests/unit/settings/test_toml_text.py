@@ -11,7 +11,7 @@ from coeld.settings.config import load, parse
 DEVICE = '[[device]]\nprofile = "n100"\n'
 MISTAKES = {
     "budget_mb = 18,5": "line 3, budget_mb: write a point",
-    "budget_mb = 18 500": "line 3, budget_mb: .*thousands",
+    "budget_mb = 18 500": "line 3, budget_mb: write 18500",
     "budget_mb = 2 GB": "line 3, budget_mb: write the number alone",
     "budget_mb = " + "9" * 5000: "line 3, budget_mb: the number is too long.$",
     "budget_mb = 0x" + "f" * 5000: "line 3, budget_mb: the number is too long.$",
@@ -37,7 +37,7 @@ def test_a_mistake_is_named_with_its_line_in_both_files(line: str) -> None:
 
 
 def test_strings_and_comments_keep_their_no_break_spaces() -> None:
-    assert parse('device.name = "Pi\u00a05" #\u00a0```').device.name == "Pi\u00a05"
+    assert parse('device.store_dir = "Pi\u00a05" #\u00a0```').device.store_dir == "Pi\u00a05"
 
 
 def test_a_devices_file_may_have_fractions_units_and_an_upper_case_suffix(tmp_path: Path) -> None:
