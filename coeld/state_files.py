@@ -251,6 +251,15 @@ def replacing(path: Path, folder: Path) -> Iterator[IO[bytes]]:
         raise
 
 
+def set_mode(file: int, mode: int) -> None:
+    """Sets a file's mode. exFAT and the like refuse that, which matters only for a secret."""
+    try:
+        os.fchmod(file, mode)
+    except OSError as exc:
+        if exc.errno not in (errno.EPERM, errno.EOPNOTSUPP) or not mode & stat.S_IROTH:
+            raise
+
+
 def flush_directory(path: Path) -> None:
     """Syncs a directory, so that a rename or removal survives a power cut."""
     handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
@@ -331,7 +340,7 @@ def _replace(path: Path, data: bytes, mode: int) -> None:
     try:
         with replacing(path, path.parent) as new:
             new.write(data)
-            os.fchmod(new.fileno(), mode)
+            set_mode(new.fileno(), mode)
         flush_directory(path.parent)
     except OSError as exc:
         full = exc.errno in (errno.ENOSPC, errno.EDQUOT)

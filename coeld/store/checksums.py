@@ -16,6 +16,8 @@ from typing import BinaryIO, Final
 
 from zlib_ng import zlib_ng
 
+from coeld.state_files import set_mode
+
 crc32: Final = zlib_ng.crc32
 """Computes zlib's crc32 with the processor's instructions for it."""
 ATTRIBUTE: Final = "user.coeld.crc32"
@@ -68,7 +70,7 @@ class ChecksumWriter:
         self._file.flush()
         with suppress(OSError):
             os.setxattr(self._file.fileno(), ATTRIBUTE, b"%d" % self._crc32)
-        os.fchmod(self._file.fileno(), 0o444)
+        set_mode(self._file.fileno(), 0o444)
         os.fsync(self._file.fileno())
 
     def _add(self, piece: bytes | memoryview) -> None:

@@ -497,4 +497,4 @@ class Store:
             file.writelines(pieces)
             file.flush()
             keep_crc32(Path(file.name))
-            os.fchmod(file.fileno(), 0o444)
+            state_files.set_mode(file.fileno(), 0o444)
