@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from coeld.agent.api.openai.forms import Budget, FormatFields, ToolFields, form_of, tools_of
 from coeld.agent.api.openai.ignored import report, undeclared
+from coeld.agent.api.openai.limits import in_words
 from coeld.agent.api.openai.logit_bias import LogitBias, biases_of
 from coeld.agent.api.openai.messages import ChatMessage, conversation
 from coeld.agent.api.openai.nulls import Fields, present, without_nulls
@@ -454,4 +455,4 @@ def typed(value: dict[str, Any], kind: type[T], path: str = "") -> T:
         param = (path + where.rpartition("`$")[2]).strip("`.").removesuffix("[...]")
         if missing := re.search("field `(.+)`", what):
             param = f"{param}.{missing[1]}".lstrip(".")
-        raise BadRequest(f"{param}: {what[0].lower()}{what[1:]}.", param or None) from None
+        raise BadRequest(f"{param}: {in_words(what)}.", param or None) from None

@@ -61,5 +61,5 @@ def test_an_aliass_effort_counts_like_a_requests(think, budget) -> None:
 
 
 def test_a_bad_budget_is_named() -> None:
-    with pytest.raises(BadRequest, match="thinking_budget_tokens: expected `int` >= -1"):
+    with pytest.raises(BadRequest, match="thinking_budget_tokens: must be at least -1"):
         ask("chat", thinking_budget_tokens=-2)
