@@ -26,6 +26,7 @@ BENCHMARKS = {
     "distributed.pruning": "prefill speed against KL divergence with pruning by depth (root)",
     "distributed.footprint": "the memory, processor time and traffic of an idle device (root)",
     "distributed.lab_calibration": "checks the lab's links, disks and time dilation (root)",
+    "faults.spilling": "what KV copies on disk cost, and the pause beside the plan's (root)",
     "api.serving": "batching, latency, prefix cache and failover (root)",
     "api.tasks": "the wait for three whole tasks, beside any OpenAI-compatible server",
     "api.tool_calls": "scores the tool calls of an OpenAI-compatible server",

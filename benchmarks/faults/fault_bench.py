@@ -17,8 +17,9 @@ from coeld.store.store import Store, default_store
 from coeld.wire.health import Condition
 from lab.daemons import driver
 from lab.daemons.disasters import DEADLY, Disaster, Havoc
-from lab.daemons.group import Chat, FaultyDevice
+from lab.daemons.group import Chat
 from lab.daemons.lab_swarm import LabDevice
+from lab.daemons.tight_memory import TightDevice
 
 PROMPT = "Write a long story about a lighthouse keeper and a young engineer."
 TOKENS, SHORT_TOKENS, AT_PIECE = 48, 12, 20
@@ -39,7 +40,7 @@ COUNTS = "tokens again", "deadlines", "disk MB", "others blamed"
 COLUMNS = "scene", "victim", "fault", "pause", *COUNTS, "result"
 
 
-class Member(FaultyDevice, LabDevice):
+class Member(TightDevice, LabDevice):
     """A device in the lab that records what it computes again, and whom it blames."""
 
 

@@ -3,30 +3,49 @@
 The models have real widths, few layers and random weights. The prompt is answered twice without a
 break, the second time from the prefix cache and with the kill. Text and log-probabilities must be
 the same.
+
+In the scenes named `spill`, each device has a microSD card, and memory for its own part of the
+conversation but for no copies. One device in each role is killed, and started again. No request may
+compute more tokens again than with copies in memory: neither the answer, nor the next turns while
+the device is away and when it is back.
 """
 
 import math
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
 
+from benchmarks.api.serving import prose
 from benchmarks.distributed.swarm import PI_SPEED
-from benchmarks.faults.fault_bench import Role, Row
-from benchmarks.faults.fault_scenes import GROUP, PIPELINE, swarm
+from benchmarks.faults.fault_bench import (
+    ANY,
+    PROMPT,
+    SHORT_TOKENS,
+    Bench,
+    Counts,
+    Role,
+    Row,
+    budget_mb,
+)
+from benchmarks.faults.fault_scenes import GROUP, PIPELINE, generation, swarm
 from coeld.importing.formats.gguf import GgufFile
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store, default_store
+from lab.daemons.group import Chat
+from lab.daemons.tight_memory import leave_memory_for
 from lab.models import random_gguf, random_hybrids
 from lab.models.repeated_layers import import_few
+from lab.network import DISKS
 
 PROMPT_TOKENS, ANSWER_TOKENS, KILL_AT_PIECE = 16_000, 60, 45
 CACHE_MB_PER_LAYER = 25
 """Four Raspberry Pi 5 with 8 GB each have this much for the KV cache of either model."""
 LAYERS = {"qwen3": (3, 48), "qwen3.6": (4, 40)}
 """Gives the layers of each shape here, and in the real model."""
+GRANITE_TOKENS = 4000
 VOCAB = 8192
 ANSWER_S_MAX = 3600
 
@@ -44,13 +63,18 @@ def install(shape: str) -> Manifest:
     return store.manifest(name)
 
 
+def budgets_of(manifest: Manifest, grouped: bool) -> list[int]:
+    demand = manifest.demand()
+    room = demand.bytes_of(demand.all_lots) * (0.6 if grouped else 0.7)
+    return [math.ceil((demand.trunk_bytes + room) / 1e6)] * 4
+
+
 def long_prompt(folder: Path, _model: str, shape: str, grouped: bool) -> Iterator[Row]:
     """Four devices with the speed of a Raspberry Pi 5: a group on `lan`, or a pipeline on
     `wifi`."""
     manifest = install(shape)
     demand = manifest.demand()
-    room = demand.bytes_of(demand.all_lots) * (0.6 if grouped else 0.7)
-    budgets_mb = [math.ceil((demand.trunk_bytes + room) / 1e6)] * 4
+    budgets_mb = budgets_of(manifest, grouped)
     role, layout = (Role.RANK, GROUP) if grouped else (Role.STAGE, PIPELINE)
     cache_mb = math.ceil(CACHE_MB_PER_LAYER * demand.layers) if grouped else None
     engine = {"speculation": "off", "kv_cache_mb": cache_mb}
@@ -65,8 +89,88 @@ def long_prompt(folder: Path, _model: str, shape: str, grouped: bool) -> Iterato
         yield bench.row(role, fault, bench.kill_victim, at_piece=KILL_AT_PIECE, tokens=tokens)
 
 
+def spilled(bench: Bench) -> float:
+    """Repeat the prompt, wait for its copies, and return the megabytes of them on all disks."""
+
+    def stats() -> list[dict]:
+        return [device.wait()["engine"]["stats"] for device in bench.present]
+
+    bench.chat(bench.entry, 1).finish()
+    bench.wait(lambda: not any(each["copying"] for each in stats()), "all pages are copied")
+    return sum(each["kv_spilled_bytes"] for each in stats()) / 1e6
+
+
+def kills(bench: Bench, roles: Sequence[Role], note: str, tokens: int) -> Iterator[Row]:
+    """`tokens` may be computed again."""
+    for role in roles:
+        size_mb = spilled(bench)
+        for device in bench.devices:
+            device.take_lines("prefilled")
+        fault = f"{note}, {size_mb:.0f} MB spilled"
+        row = bench.disaster(
+            role, "kill", fault, at_piece=KILL_AT_PIECE, tokens=tokens, disk_mb=ANY
+        )
+        turns = [int(line) for device in bench.devices for line in device.take_lines("prefilled")]
+        row.expect(size_mb, "all copies were in memory")
+        row.expect(max(turns) <= tokens, f"a later turn prefilled {max(turns)} tokens")
+        yield row
+
+
+def spill(folder: Path, _model: str, shape: str, grouped: bool) -> Iterator[Row]:
+    manifest = install(shape)
+    layout, budgets_mb = GROUP if grouped else PIPELINE, budgets_of(manifest, grouped)
+    options = {"engine": {"speculation": "off"}, **layout}
+    roles = [Role.RANK if grouped else Role.STAGE, Role.COORDINATOR, Role.ENTRY]
+    with swarm(folder, manifest.name, budgets_mb, PI_SPEED, DISKS["sd"], **options) as bench:
+        leave_memory_for(bench.devices, manifest, PROMPT_TOKENS + ANSWER_TOKENS)
+        prompt = Random(0).choices(range(256, VOCAB - 256), k=PROMPT_TOKENS)
+        bench.use_prompt(prompt, ANSWER_TOKENS, logprobs=1, wait_s=ANSWER_S_MAX)
+        tokens = PAGE_TOKENS * (1 if shape == "qwen3" else 2)
+        yield from kills(bench, roles, f"{PROMPT_TOKENS:,} tokens", tokens)
+
+
+def spill_trained(folder: Path, model: str) -> Iterator[Row]:
+    """Three tensor-parallel ranks, any two of which hold the model. The lost one stays away until
+    the model has been placed anew."""
+    with swarm(folder, model, [budget_mb(0.7, model)] * 3, disk=DISKS["sd"], **GROUP) as bench:
+        prompt = f"{prose(GRANITE_TOKENS)}\n\n{PROMPT}"
+        manifest = Store(default_store()).manifest(model)
+        leave_memory_for(bench.devices, manifest, GRANITE_TOKENS * 11 // 10)
+        bench.use_prompt(prompt, ANSWER_TOKENS, wait_s=ANSWER_S_MAX)
+        size_mb, before = spilled(bench), generation(bench)
+        fault = f"kill, {GRANITE_TOKENS:,} tokens, {size_mb:.0f} MB spilled"
+        row = bench.row(Role.RANK, fault, bench.kill_victim, at_piece=KILL_AT_PIECE, disk_mb=ANY)
+        row.expect(size_mb, "all copies were in memory")
+        yield row
+
+        messages = [{"role": "user", "content": prompt}]
+        messages.append({"role": "assistant", "content": bench.text})
+        bench.wait(lambda: generation(bench) > before, "the model is placed anew")
+        yield next_turn(bench, messages, "next turn on two")
+        bench.victim.start()
+        bench.settle()
+        yield next_turn(bench, messages, "next turn after its return")
+
+
+def next_turn(bench: Bench, messages: list[dict[str, str]], name: str) -> Row:
+    """Add a turn to the conversation. All devices that are present must compute it."""
+    bench.rest()
+    messages.append({"role": "user", "content": "Go on."})
+    bench.begin_counting()
+    with bench.lab.dilated(bench.lab.dilation):
+        began_s = bench.entry.now()
+        chat = Chat(bench.entry, "", SHORT_TOKENS, temperature=0, messages=messages).finish()
+    messages.append({"role": "assistant", "content": chat.text})
+    again = chat.usage["prompt_tokens"] - chat.usage["prompt_tokens_details"]["cached_tokens"]
+    counts, limits = Counts(again, 0, bench.disk_mb(), 0), Counts(2 * PAGE_TOKENS, 0, ANY, 0)
+    row = Row(None, name, chat.times_s[0] - began_s, counts, limits, [])
+    row.expect(len(chat.details["devices"]) == len(bench.present), "a device was left out")
+    return row
+
+
 LONG_SCENES = {
-    f"long-{kind}-{shape}": partial(long_prompt, shape=shape, grouped=kind == "group")
+    f"{name}-{kind}-{shape}": partial(scene, shape=shape, grouped=kind == "group")
+    for name, scene in (("long", long_prompt), ("spill", spill))
     for shape in LAYERS
     for kind in ("group", "pipeline")
-}
+} | {"spill": spill_trained}

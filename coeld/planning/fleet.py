@@ -17,6 +17,7 @@ from coeld.errors import ConfigError
 from coeld.host.memory import default_budget_bytes
 from coeld.ids import NodeId
 from coeld.planning.toml_file import shipped
+from coeld.settings.device import RESERVE_FACTOR, DeviceSettings
 from coeld.settings.toml_text import Line, parse_toml, read_toml
 from coeld.sizing.context import CACHE_SHARE
 from coeld.sizing.facts import FULL_PACE, UNSHARED, CoreShare, ModelDemand, Pace
@@ -79,6 +80,8 @@ class Machine:
     disk_measured: bool = True
     offload_bytes: int = UNKNOWN_DISK_BYTES
     """Its store may hold this much; 0 means that it does not offload experts."""
+    spill_bytes: int = UNKNOWN_DISK_BYTES
+    """KV copies may take this much of that disk."""
     source: str = "measured by the device"
     """This names the source of its speed."""
     cut_source: str = "measured by the device"
@@ -141,6 +144,8 @@ class Devices(Struct, frozen=True, forbid_unknown_fields=True):
     row_mb_per_s: MeasuredMbPerS | None = None
     cut_us: Annotated[float, Meta(ge=1, le=CUT_US_MAX)] | None = None
     disk_mb_per_s: MeasuredMbPerS | None = None
+    disk_free_gb: Annotated[float, Meta(ge=0, le=1e6)] | None = None
+    """So much is free once the model is installed."""
     share: Annotated[int, Meta(ge=1, le=GROUP_MAX)] | None = None
     share_tokens_per_s: Annotated[float, Meta(ge=0.001, le=1e6)] | None = None
     """`coeld bench --share 1/N` prints this, with N = `share`. It replaces `kernel_mb_per_s`."""
@@ -248,6 +253,9 @@ def _machine(some: Devices, profile: Profile) -> Machine:
         disk_mb_per_s=round(some.disk_mb_per_s or profile.disk_mb_per_s),
         disk_measured=some.disk_mb_per_s is not None,
         offload_bytes=UNKNOWN_DISK_BYTES if some.offload else 0,
+        spill_bytes=UNKNOWN_DISK_BYTES
+        if some.disk_free_gb is None
+        else _spill_bytes(round(some.disk_free_gb * 1e9)),
         source="the fleet file" if some.kernel_mb_per_s else profile.source,
         cut_source="the fleet file" if some.cut_us else profile.cut_source,
         ethernet=profile.ethernet,
@@ -267,10 +275,11 @@ def swarm_machines(status: DaemonStatus, needs_engine: bool = True) -> tuple[Mac
             f"the running swarm has {len(members)} devices with an engine, expected 1 to "
             f"{DEVICES_MAX}. See coeld status."
         )
-    return tuple(map(_running_machine, members))
+    return tuple(_running_machine(each, status.storage.reserve_bytes) for each in members)
 
 
-def _running_machine(member: MemberStatus) -> Machine:
+def _running_machine(member: MemberStatus, reserve_bytes: int) -> Machine:
+    """Members do not publish device.disk_free_mb, so all are assumed to have this device's."""
     disk_mb_per_s = member.disk_mb_per_s
     return Machine(
         name=member.name or member.node,
@@ -291,7 +300,12 @@ def _running_machine(member: MemberStatus) -> Machine:
         requests_max=member.requests_max,
         disk_mb_per_s=disk_mb_per_s,
         offload_bytes=member.offload_bytes if disk_mb_per_s else member.disk_free_bytes,
+        spill_bytes=_spill_bytes(member.disk_free_bytes, reserve_bytes),
     )
+
+
+def _spill_bytes(free_bytes: int, reserve_bytes: int = DeviceSettings().disk_reserve_bytes) -> int:
+    return max(0, free_bytes - int(RESERVE_FACTOR * reserve_bytes))
 
 
 def as_benched(machine: Machine, demand: ModelDemand) -> Machine:

@@ -7,17 +7,18 @@ What a change would bring is worked out by making it and placing again.
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import permutations
-from typing import Final, NamedTuple
+from typing import Final
 
 from coeld.ids import NodeId
 from coeld.planning.account import DISK, NETWORK, Account, TimeRow
 from coeld.planning.fleet import UNKNOWN_DISK_BYTES, Machine, as_benched, link_between
+from coeld.planning.losses import Holder, LossCost, LossModel
 from coeld.planning.memory import DeviceMemory, available_bytes, copied_tokens, device_memory
 from coeld.planning.shape import WIDTHS, ShapeFile
-from coeld.sizing.context import CACHE_SHARE, COPY_PAGES, PAGE_TOKENS, cache_share
+from coeld.sizing.context import CACHE_SHARE, cache_share
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotSet
-from coeld.swarm.deployment.cost import MISS_EXPONENTS, CostModel
+from coeld.swarm.deployment.cost import MISS_EXPONENTS, PERMILLE, CostModel
 from coeld.swarm.deployment.fleet import Fleet, FleetDevice, crowds_percent, leveled
 from coeld.swarm.deployment.planner import predicted_winner
 from coeld.swarm.deployment.price import Pricing, times
@@ -54,14 +55,6 @@ class Workload:
     """A running swarm's answers took this part of their predicted time per token."""
 
 
-class LossCost(NamedTuple):
-    """Predicts the worst loss of one device in mid-answer, without the reading of weights."""
-
-    context_tokens: int
-    recomputed_tokens: int
-    recompute_s: float
-
-
 @dataclass(frozen=True, slots=True)
 class Forecast:
     """Describes what a fleet would do with a model, timed at the device that answers fastest."""
@@ -96,8 +89,17 @@ class Forecast:
     slowest: str = ""
     """This names the device that a token waits for longest, and how long."""
     memories: tuple[DeviceMemory, ...] = ()
-    losses: tuple[LossCost, ...] = ()
-    """These are for the workload's context, the longest protected one, and the longest request."""
+
+    @property
+    def losses(self) -> tuple[LossCost, ...]:
+        """Predict a failure at the workload's context, at the longest whose copies fit in memory,
+        at the longest protected one, and at the longest request."""
+        if not self.runs or (model := loss_model(self)) is None:
+            return ()
+        longest = self.request_tokens
+        borders = copied_tokens(self.memories), self.protected_tokens, longest
+        lengths = {self.usage.context_tokens, *(min(tokens, longest) for tokens in borders)}
+        return tuple(map(model.worst, sorted(lengths - {0})))
 
     @property
     def request_tokens(self) -> int:
@@ -106,7 +108,8 @@ class Forecast:
     @property
     def protected_tokens(self) -> int:
         """Count the tokens of all requests whose KV cache outlasts the loss of any one device."""
-        return copied_tokens(self.memories) if self.layout and all(self.layout.standby) else 0
+        has_standby = self.layout and all(self.layout.standby)
+        return copied_tokens(self.memories, on_disk=True) if has_standby else 0
 
     @property
     def fits(self) -> bool:
@@ -324,6 +327,9 @@ def _with_memories(plan: Forecast, layout: Layout) -> Forecast:
         node, asked = node_of(at), at == plan.asker
         assigned = plan.owned[at] | layout.standby_lots(node)
         memory = device_memory(demand, machine, weights, plan.route, node, asked, assigned)
+        if plan.resident and plan.resident[at] < PERMILLE:
+            pool = weights - demand.trunk_bytes - lots.bit_count() * demand.carried_bytes
+            memory = memory._replace(pool=max(0, pool))
         memories.append(memory)
         if machine.memory_known:
             missing += memory.missing(plan.usage.context_tokens)
@@ -361,25 +367,18 @@ def _timed(plan: Forecast, layout: Layout, model: CostModel) -> Forecast:
         prefill_us=model.prompt_ns(plan.route, asker, tokens) // 1000,
         parts=parts,
         slowest=account.slowest(),
-        losses=_losses(plan, model),
     )
 
 
-def _losses(plan: Forecast, model: CostModel) -> tuple[LossCost, ...]:
+def loss_model(plan: Forecast) -> LossModel | None:
+    """Return None unless the asker's requests need another device, and each has a standby."""
     layout, asker = plan.layout, node_of(plan.asker)
-    if layout is None or not all(layout.standby):
-        return ()
-    others = {block.device for stage in plan.route for block in stage} - {asker}
-    routes = [stages(layout.blocks([node]) or ()) for node in others]
-    uncopied = PAGE_TOKENS * (COPY_PAGES if plan.demand.state_bytes else 1)
-    longest = plan.request_tokens
-    found = []
-    for tokens in sorted({plan.usage.context_tokens, min(plan.protected_tokens, longest), longest}):
-        kept = max(0, min(copied_tokens(plan.memories, tokens), tokens - uncopied))
-        if tokens and routes:
-            worst_ns = max(model.prompt_ns(route, asker, tokens - kept, kept) for route in routes)
-            found.append(LossCost(tokens, tokens - kept, round(worst_ns / 1e9, 3)))
-    return tuple(found)
+    if layout is None or asker in layout.replicas or layout.holders == {asker}:
+        return None
+    rows = zip(plan.machines, plan.memories, plan.held, strict=True)
+    holders = {node_of(at): Holder(*row) for at, row in enumerate(rows)}
+    fleet = _fleet(plan.demand, plan.machines, plan.usage)
+    return LossModel(fleet, layout, holders, asker) if all(layout.standby) else None
 
 
 def limit(found: Forecast) -> str:

@@ -2,7 +2,8 @@
 
 Weights come first, within their budget. The buffers of a batch and the KV cache take what is left
 of the device's memory: the reserve beside the budget, and what the weights leave of the budget. The
-copies of the KV cache that a standby keeps come last. See coeld.engine.memory.budget.
+copies of the KV cache that a standby keeps come last, and go to its disk if they do not fit. See
+coeld.engine.memory.budget.
 """
 
 from bisect import bisect
@@ -43,22 +44,40 @@ class DeviceMemory(NamedTuple):
     cache: CacheShare
     standby: CacheShare
     """It keeps copies of this share of other devices' caches."""
+    disk: int
+    """Copies may take this much of its disk."""
+    pool: int = 0
+    """This part of `weights` caches offloaded experts, and shrinks for the KV cache."""
+
+    @property
+    def shared(self) -> int:
+        """Return the room for weights and KV cache."""
+        kept = self.tokenizer * TOKENIZER_BYTES // TOKENIZER_PEAK_BYTES
+        return self.available - self.buffers - kept
 
     @property
     def spare(self) -> int:
         """Return the room for the KV cache and the copies, negative if the rest does not fit."""
-        kept = self.tokenizer * TOKENIZER_BYTES // TOKENIZER_PEAK_BYTES
-        return self.available - self.weights - self.buffers - kept
+        free = self.shared - self.weights
+        return max(free, (free + self.pool) // 2) if self.pool else free
+
+    def held_weights(self, tokens: int) -> int:
+        """Return the weights that stay in memory beside so many tokens and the tokenizer's peak."""
+        others = self.buffers + self.tokenizer + self.cache.bytes(tokens) + self.copies(tokens)
+        return max(self.weights - self.pool, min(self.weights, self.available - others))
 
     def copies(self, tokens: int) -> int:
         """Return the bytes of the copies, as far as they fit beside the KV cache."""
         return max(0, min(self.standby.bytes(tokens), self._cache_limit - self.cache.bytes(tokens)))
 
-    def protects(self, tokens: int, context_tokens: int) -> bool:
+    def spilled(self, tokens: int) -> int:
+        """Return the most that the copies of a conversation take on the disk."""
+        return 0 if self.protects(tokens, tokens) else _with_checkpoints(self.standby, tokens)
+
+    def protects(self, tokens: int, context_tokens: int, on_disk: bool = False) -> bool:
         """Return whether the copies of `tokens` fit beside a KV cache of `context_tokens`."""
-        copies = _with_checkpoints(self.standby, tokens)
-        own = _with_checkpoints(self.cache, context_tokens)
-        return not copies or own + copies <= self._cache_limit
+        free = max(0, self._cache_limit - _with_checkpoints(self.cache, context_tokens))
+        return _with_checkpoints(self.standby, tokens) <= free + on_disk * self.disk
 
     @property
     def _cache_limit(self) -> int:
@@ -104,6 +123,7 @@ def device_memory(
         tokenizer=TOKENIZER_PEAK_BYTES * demand.vocab if asked else 0,
         cache=cache,
         standby=cache_share(demand, standby & ~own)._replace(per_token=copied, per_position=0),
+        disk=machine.spill_bytes,
     )
 
 
@@ -112,12 +132,15 @@ def cached_tokens(memories: Sequence[DeviceMemory]) -> int:
     return min((m.cache.tokens(m.spare) for m in memories if m.cache.bytes(1)), default=0)
 
 
-def copied_tokens(memories: Sequence[DeviceMemory], context_tokens: int = 0) -> int:
-    """Count the tokens that fit with their copies, while the caches hold at least
-    `context_tokens`."""
+def copied_tokens(
+    memories: Sequence[DeviceMemory], context_tokens: int = 0, on_disk: bool = False
+) -> int:
+    """Count the tokens that fit with their copies, in memory or also `on_disk`, while the caches
+    hold at least `context_tokens`."""
 
     def exceeds(tokens: int) -> bool:
-        return not all(each.protects(tokens, max(tokens, context_tokens)) for each in memories)
+        held = max(tokens, context_tokens)
+        return not all(each.protects(tokens, held, on_disk) for each in memories)
 
     lengths = range(PAGE_TOKENS, cached_tokens(memories) + 1, PAGE_TOKENS)
     return PAGE_TOKENS * bisect(lengths, False, key=exceeds)

@@ -1,11 +1,14 @@
 """Defines [device] and [memory]: this device's name and paths, and the resources it offers."""
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct, structs
 
 from coeld.settings.kinds import Hours, Megabytes, Text
 from coeld.wire.device_names import plain_name
+
+RESERVE_FACTOR: Final = 1.1
+"""KV caches stop short of the disk's reserve, so that a growing log does not use it at once."""
 
 
 class DeviceSettings(Struct, frozen=True):

@@ -58,6 +58,12 @@ class CacheShare(NamedTuple):
         window = window_pages * self._region(self.per_window_token)
         return self.state + pages * per_page + window
 
+    def resuming_bytes(self, tokens: int) -> int:
+        """Count the copies from which a request resumes: keys and values, and one checkpoint."""
+        window = min(tokens, self.window_tokens // STATES_PER_REQUEST) * self.per_window_token
+        size = bytes_in(self.kv_bits, tokens * self.per_token + window, self.head_dim)
+        return size + self.state // STATES_PER_REQUEST
+
     def tokens(self, room_bytes: int) -> int:
         """Return the most tokens that fit."""
         lengths = range(PAGE_TOKENS, 1 << 30, PAGE_TOKENS)

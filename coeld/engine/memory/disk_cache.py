@@ -34,6 +34,7 @@ from coeld.engine.memory.copies import PIECE_BYTES
 from coeld.engine.memory.kv_cache import KVCache
 from coeld.engine.memory.page import Copy, Prefix
 from coeld.engine.memory.page_format import ShardSet
+from coeld.settings.device import RESERVE_FACTOR
 from coeld.store.store import free_bytes
 from coeld.wire.health import DISK_STALL_S
 
@@ -45,8 +46,6 @@ TOUCH_S: Final = 600
 """Times of use are rounded to this, so that most requests write no metadata."""
 TRIM_PARTS: Final = 16
 """The folder is measured whenever one part in so many of its limit has been written."""
-RESERVE_FACTOR: Final = 1.1
-"""The cache stops short of the disk's reserve, so that a growing log does not use it at once."""
 CHECKPOINT_BITS: Final = 6
 """Of the checkpoints whose positions agree in so many leading bits, only the first is written. Each
 turn adds a large one, and this loses at most 3 % of a conversation."""

@@ -197,7 +197,8 @@ class KVCache:
             while self.excess_bytes(copy.bytes) > 0:
                 if self.copies.bytes + copy.bytes <= self._overdraft_bytes():
                     break
-                if min(self._oldest_s(), self.copies.oldest_s()) < before_s and self._evict():
+                if min(self._oldest_s(), self.copies.oldest_s()) < before_s:
+                    self._evict(copy.bytes)
                     continue
                 is_granted = self.copies.start_spilling(path[index])
                 if not (is_granted or self.copies.evict_last(path[index + 1 :])):
@@ -346,10 +347,11 @@ class KVCache:
     def _oldest_s(self) -> float:
         return next(iter(self._unpinned.values()), math.inf)
 
-    def _evict(self) -> bool:
-        """Free what was used least recently. Return False if all is in use."""
+    def _evict(self, copy_bytes: int = 0) -> bool:
+        """Free what was used least recently, except copies that fit the overdraft with so many more
+        bytes. Return False if all is in use."""
         is_older = self.copies.oldest_s() - COPY_HANDICAP_S < self._oldest_s()
-        if not is_older or self.copies.bytes <= self._overdraft_bytes():
+        if not is_older or self.copies.bytes + copy_bytes <= self._overdraft_bytes():
             return self._evict_own()
         if not self.copies.start_spilling():
             self.copies.evict_oldest()

@@ -23,11 +23,12 @@ from typing import Final
 import numpy as np
 
 from coeld.engine.memory.copies import COPY_HANDICAP_S, PIECE_BYTES
-from coeld.engine.memory.disk_cache import RESERVE_FACTOR, StallWatch
+from coeld.engine.memory.disk_cache import StallWatch
 from coeld.engine.memory.kv_cache import KVCache
 from coeld.engine.memory.page import Copy, Prefix
 from coeld.engine.memory.page_format import ShardSet
 from coeld.engine.memory.spill_file import SpillFile
+from coeld.settings.device import RESERVE_FACTOR
 from coeld.sizing.context import SpillFault
 from coeld.store.store import free_bytes
 

@@ -34,7 +34,7 @@ class SpillFile:
         """Raises OSError."""
         with tempfile.TemporaryFile(dir=folder) as file:
             self._fd = os.dup(file.fileno())
-        weakref.finalize(self, os.close, self._fd)
+        weakref.finalize(self, os.close, self._fd).atexit = False
         # Neighbouring extents belong to other devices, so reading ahead would be wasted.
         os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_RANDOM)
         self._cipher = (AESGCM if has_aes() else ChaCha20Poly1305)(secrets.token_bytes(32))

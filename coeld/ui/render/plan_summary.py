@@ -4,7 +4,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from coeld.host.durations import duration_text
-from coeld.planning.forecast import LONG_PROMPT_TOKENS, Forecast, enough_each
+from coeld.planning.forecast import LONG_PROMPT_TOKENS, Forecast, enough_each, rooms_bytes
+from coeld.planning.memory import copied_tokens
 
 GAIN_MIN: Final = 1.05
 """A change that is predicted to bring less is not recommended."""
@@ -65,22 +66,53 @@ def _unmet_context(plan: Forecast) -> list[str]:
 
 
 def _failure(plan: Forecast) -> list[str]:
-    """Say up to which length the loss of a device is short, if a request can be longer."""
-    protected, longest = plan.protected_tokens, plan.request_tokens
-    if not plan.losses or protected >= longest:
+    """Say what the loss of a device costs at the full context."""
+    losses = plan.losses
+    full = next((loss for loss in losses if loss.context_tokens == plan.request_tokens), None)
+    if full is None:
         return []
-    reading_s = max(seconds or 0.0 for seconds in plan.takeovers_s)
-    pauses = {
-        loss.context_tokens: rough_duration(reading_s + loss.recompute_s) for loss in plan.losses
-    }
-    worst = f"{pauses[longest]} at {longest:,}"
-    if not protected:
-        return [f"A failure pauses an answer for {worst} tokens: no KV cache copies fit."]
+    tokens = full.context_tokens
+    if not full.survivors_tokens_per_s:
+        held = max((e.context_tokens for e in losses if e.survivors_tokens_per_s), default=0)
+        what = f"{tokens:,} tokens, but {held:,}" if held else "the model"
+        return [f"After a failure, the others cannot hold {what}. One more device would help."]
+    unknown = ", and while disks of unknown speed read" if full.weights_s is None else ""
     return [
-        f"A failure pauses an answer for {pauses[protected]} up to {protected:,} tokens, "
-        f"but {worst}.",
-        f"To keep it short, set engine.context_tokens = {protected}.",
+        f"A failure at {tokens:,} tokens pauses an answer for {rough_duration(full.pause_s)}"
+        f"{unknown}. Until the device is back, it has {_rounded(full.survivors_tokens_per_s)} "
+        f"instead of {_rounded(full.tokens_per_s)} tok/s.",
+        *_spilling(plan, tokens),
+        *_requantizing(plan),
     ]
+
+
+def _spilling(plan: Forecast, tokens: int) -> list[str]:
+    """Name the disks that lack room for the KV copies of a conversation, or else what they need."""
+    both = zip(plan.machines, plan.memories, strict=True)
+    if short := [(m, each) for m, each in both if not each.protects(tokens, tokens, on_disk=True)]:
+        sizes = (f"{_gb(each.spilled(tokens) - each.disk)} on {m.name}" for m, each in short)
+        return [
+            f"KV cache copies have room for only {plan.protected_tokens:,} tokens. To keep the "
+            f"pause short, free {', '.join(sizes)}."
+        ]
+    if not (size := max(each.spilled(tokens) for each in plan.memories)):
+        return []
+    return [
+        f"Beyond {copied_tokens(plan.memories):,} tokens, KV cache copies take up to {_gb(size)} "
+        "on each disk, beside device.disk_free_mb."
+    ]
+
+
+def _requantizing(plan: Forecast) -> list[str]:
+    survivors = sorted(plan.machines, key=lambda machine: machine.budget_bytes)[:-1]
+    is_short = plan.demand.missing_bytes(rooms_bytes(plan.demand, survivors))
+    if not (is_short and plan.demand.requantized_lot_bytes):
+        return []
+    return ["The others may then requantize and prefill it again, unless memory.narrow is false."]
+
+
+def _gb(size: int) -> str:
+    return f"{-(-size // 10**8) / 10:.1f} GB"
 
 
 def _disk(plan: Forecast) -> list[str]:

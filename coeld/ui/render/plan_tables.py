@@ -48,6 +48,7 @@ def as_json(
                 "speed_measured": machine.measured,
                 "replicas": plan.held[index].bit_count() - holds[index],
                 "disk_bytes_min": disks_bytes[index],
+                "kv_spilled_bytes_max": plan.memories[index].spilled(plan.request_tokens),
                 "disk_mb_per_s": machine.disk_mb_per_s,
                 "resident_percent": plan.resident[index] / 10 if plan.resident else 100.0,
                 "takeover_s": takeovers_s[index],
@@ -62,7 +63,7 @@ def as_json(
         "kv_cache_tokens": cached_tokens(plan.memories),
         "kv_cache_tokens_with_saved_inputs": copied_tokens(plan.memories),  # a published key
         "protected_tokens": plan.protected_tokens,
-        "losses": [loss._asdict() for loss in plan.losses],
+        "losses": [loss._asdict() | {"pause_s": round(loss.pause_s, 3)} for loss in plan.losses],
         "request_tokens": plan.request_tokens,
         "whole_layers": plan.whole,
         "narrow_experts": len(plan.requantized) * demand.routed,
@@ -91,7 +92,7 @@ def as_json(
 def _memory_fields(memory: DeviceMemory, tokens: int) -> dict[str, int]:
     return {
         "available_bytes": memory.available,
-        "held_weights_bytes": memory.weights,
+        "held_weights_bytes": memory.held_weights(tokens),
         "buffer_bytes": memory.buffers + memory.tokenizer,
         "kv_cache_bytes": memory.cache.bytes(tokens),
         "kv_copy_bytes": memory.copies(tokens),
@@ -169,6 +170,8 @@ def _show_memory(console: Console, plan: Forecast) -> None:
     console.print(table)
     if not all(machine.memory_known for machine in plan.machines):
         console.print("Available memory is estimated: the budget and the default reserve.")
+    if plan.resident:
+        console.print("A longer context moves more experts from memory to disk.")
     most = cached_tokens(plan.memories)
     precision = ", in 8 bits" if plan.demand.kv_bits == 8 else ""
     peak_mb = plan.memories[plan.asker].tokenizer / 1e6
@@ -225,16 +228,24 @@ def _losses(plan: Forecast) -> Table:
 
 def _show_protection(console: Console, plan: Forecast) -> None:
     console.print(
-        f"Copies of the KV cache protect {plan.protected_tokens:,} tokens of all requests."
+        f"Copies of the KV cache protect {plan.protected_tokens:,} tokens of all requests, and "
+        f"stay in memory up to {min(plan.protected_tokens, copied_tokens(plan.memories)):,}."
     )
-    if not plan.losses:
+    if not (losses := plan.losses):
         return
-    takeovers_s = plan.takeovers_s
-    reading = _takeover_text(None if None in takeovers_s else max(s or 0.0 for s in takeovers_s))
-    table = table_of("what a loss costs", "context", "computed again", "in", "a disk reads")
-    for tokens, again, took_s in plan.losses:
-        table.add_row(f"{tokens:,} tokens", f"up to {again:,}", duration_text(took_s), reading)
+    headings = "tokens", "weights", "KV copies", "computed again", "pause", "tok/s"
+    table = table_of("what a loss costs", *headings)
+    for loss in losses:
+        speed = loss.survivors_tokens_per_s
+        table.add_row(
+            f"{loss.context_tokens:,}",
+            *("?" if s is None else f"{s:.1f} s" for s in (loss.weights_s, loss.copies_s)),
+            f"{loss.recomputed_tokens:,} in {duration_text(loss.recompute_s)}",
+            duration_text(loss.pause_s) if speed else "no room",
+            f"{speed:.1f} of {loss.tokens_per_s:.1f}",
+        )
     console.print(table)
+    console.print("Weights and KV copies are read from disk. The pause includes the call deadline.")
 
 
 def _takeover_text(seconds: float | None) -> str:

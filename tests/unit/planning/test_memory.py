@@ -43,8 +43,8 @@ def test_ranks_share_the_kv_cache_and_the_copies_of_it() -> None:
     assert sum(m.standby.per_token for m in plan.memories) == demand.kv_bytes_per_token
     assert plan.protected_tokens >= 20_000
     short, protected, longest = plan.losses
-    assert short.recomputed_tokens == protected.recomputed_tokens == 64
-    assert 40_960 - plan.protected_tokens < longest.recomputed_tokens < longest.context_tokens
+    assert {each.recomputed_tokens for each in plan.losses} == {64}
+    assert short.copies_s == protected.copies_s == 0 < longest.copies_s
     assert short.recompute_s < protected.recompute_s < longest.recompute_s
     for machine, each in zip(plan.machines, plan.memories, strict=True):
         assert each.weights <= machine.budget_bytes
@@ -74,6 +74,17 @@ def test_as_many_tokens_fit_as_the_plan_says_and_no_more() -> None:
     assert memory.copied_tokens(full.memories, most) == 0, "copies give way"
 
 
+@pytest.mark.parametrize("pis", [1, 2])
+def test_with_experts_on_disk_the_figures_of_memory_agree(pis) -> None:
+    plan = forecast(QWEN.quantized_demand("Q4_K_M"), read_fleet(f"{pis}x{PI5}"), Workload())
+    assert plan.resident
+    tokens = plan.request_tokens
+    assert memory.cached_tokens(plan.memories) >= tokens
+    for each in plan.memories:
+        others = each.buffers + each.tokenizer + each.cache.bytes(tokens) + each.copies(tokens)
+        assert each.held_weights(tokens) + others <= each.available
+
+
 def test_a_long_context_makes_the_plan_take_fewer_bits() -> None:
     known, machines = shape("OLMoE-1B-7B"), read_fleet(f"2x{PI5}")
     assert [choose_width(known, machines, tokens, 8) for tokens in (2048, 80_000)] == [8, 4]
@@ -91,7 +102,9 @@ def test_the_command_shows_memory_and_what_to_do_when_the_context_is_too_long(ca
     assert reported["kv_cache_tokens"] >= reported["request_tokens"] > reported["context_tokens"]
     with_rope_and_counts = 2048 * (12_800 + 512) + 32 * 16_384  # 48 * 2 * 132, in whole OS pages
     assert reported["devices"][0]["kv_cache_bytes"] == with_rope_and_counts
-    assert reported["protected_tokens"] == reported["kv_cache_tokens_with_saved_inputs"]
+    assert reported["protected_tokens"] == reported["kv_cache_tokens"]
+    assert reported["kv_cache_tokens_with_saved_inputs"] < reported["kv_cache_tokens"]
+    assert {"context_tokens", "recomputed_tokens", "recompute_s"} < reported["losses"][0].keys()
     assert main([*COMMAND, "--quant", "q4_0"]) == 0
     assert "with a context of 40,960 tokens" in capsys.readouterr().out
     long = [*COMMAND, "--quant", "Q4_0", "--context-tokens", "100000", "--kv-bits", "16"]
