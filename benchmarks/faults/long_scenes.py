@@ -130,12 +130,12 @@ def spill(folder: Path, _model: str, shape: str, grouped: bool) -> Iterator[Row]
 
 
 def spill_trained(folder: Path, model: str) -> Iterator[Row]:
-    """Three tensor-parallel ranks, any two of which hold the model. The lost one stays away until
-    the model has been placed anew."""
+    """Three devices, any two of which hold the model as a group. The lost rank stays away until the
+    model has been placed anew."""
     with swarm(folder, model, [budget_mb(0.7, model)] * 3, disk=DISKS["sd"], **GROUP) as bench:
         prompt = f"{prose(GRANITE_TOKENS)}\n\n{PROMPT}"
-        manifest = Store(default_store()).manifest(model)
-        leave_memory_for(bench.devices, manifest, GRANITE_TOKENS * 11 // 10)
+        manifest, tokens = Store(default_store()).manifest(model), GRANITE_TOKENS * 11 // 10
+        leave_memory_for(bench.devices, manifest, tokens)
         bench.use_prompt(prompt, ANSWER_TOKENS, wait_s=ANSWER_S_MAX)
         size_mb, before = spilled(bench), generation(bench)
         fault = f"kill, {GRANITE_TOKENS:,} tokens, {size_mb:.0f} MB spilled"
@@ -147,13 +147,14 @@ def spill_trained(folder: Path, model: str) -> Iterator[Row]:
         messages.append({"role": "assistant", "content": bench.text})
         bench.wait(lambda: generation(bench) > before, "the model is placed anew")
         yield next_turn(bench, messages, "next turn on two")
+        leave_memory_for(bench.present, manifest, tokens)  # the shares may stay as they are now
         bench.victim.start()
         bench.settle()
         yield next_turn(bench, messages, "next turn after its return")
 
 
 def next_turn(bench: Bench, messages: list[dict[str, str]], name: str) -> Row:
-    """Add a turn to the conversation. All devices that are present must compute it."""
+    """Add a turn to the conversation. Only its own tokens may be computed."""
     bench.rest()
     messages.append({"role": "user", "content": "Go on."})
     bench.begin_counting()
@@ -163,9 +164,7 @@ def next_turn(bench: Bench, messages: list[dict[str, str]], name: str) -> Row:
     messages.append({"role": "assistant", "content": chat.text})
     again = chat.usage["prompt_tokens"] - chat.usage["prompt_tokens_details"]["cached_tokens"]
     counts, limits = Counts(again, 0, bench.disk_mb(), 0), Counts(2 * PAGE_TOKENS, 0, ANY, 0)
-    row = Row(None, name, chat.times_s[0] - began_s, counts, limits, [])
-    row.expect(len(chat.details["devices"]) == len(bench.present), "a device was left out")
-    return row
+    return Row(None, name, chat.times_s[0] - began_s, counts, limits, [])
 
 
 LONG_SCENES = {

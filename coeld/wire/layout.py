@@ -110,8 +110,8 @@ class Layout(Struct, frozen=True, array_like=True, dict=True):
     workload: WorkloadSummary = DEFAULT_WORKLOAD
     """The layout was priced for this."""
     awaited: Annotated[tuple[Node, ...], Meta(max_length=PARTICIPANTS_MAX)] = ()
-    """`context_tokens` is kept from an earlier layout while these of its holders are away. A long
-    request then displaces experts to the disks."""
+    """These holders of an earlier layout are away. Meanwhile `context_tokens` is kept from that
+    one, and a long request displaces experts to the disks."""
 
     def blocks(self, without: Collection[NodeId] = ()) -> tuple[Block, ...] | None:
         """Return the primary blocks, with those of some devices replaced by their standby blocks,

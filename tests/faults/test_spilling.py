@@ -103,6 +103,8 @@ def test_the_answer_and_the_next_turns_go_on_without_a_prefill(tmp_path, capsys,
         back = answer(coordinator, 20)
         assert cached_tokens(back) >= len(PROMPT)
         assert len(back.details["devices"]) == 3
+        manifest = Store(tmp_path / "store").manifest("tiny")
+        leave_memory_for(devices, manifest, len(PROMPT) + 2 * TOKENS)  # the shares may be new
         poll(lambda: not any(m["offloading"] for m in coordinator.wait()["node"]["members"]), 60)
 
 

@@ -111,7 +111,7 @@ class CheckpointCache(KVCache):
         """Maps pages with a checkpoint or saved inputs that no sequence holds to the time of their
         release."""
         self._fallback: Page | None = None
-        """This page has the copied checkpoint that was replaced last."""
+        """This page has the copied checkpoint that was replaced last, which is not counted."""
 
     def open(
         self,
@@ -297,7 +297,7 @@ class CheckpointCache(KVCache):
 
     def _counted_bytes(self) -> int:
         page = self._fallback
-        state = page.resident & page.format.state_mask if page and page in self._idle else 0
+        state = page.resident & page.format.state_mask if page else 0
         return super()._counted_bytes() - state.bit_count() * OS_PAGE
 
     def _evict_own(self) -> bool:

@@ -51,8 +51,8 @@ def with_context(fleet: Fleet, layout: Layout, present: Layout | None = None) ->
         max(longest[bits], min(before, longest_request(rooms, bits)))
         for bits, before in zip((16, 8), present.context_tokens, strict=True)
     )
-    if (wide, narrow) == layout.context_tokens:
-        return layout
+    if (wide, narrow) == layout.context_tokens and _has_newcomer(fleet, present):
+        return layout  # it has replaced them
     return replace(layout, context_tokens=(wide, narrow), awaited=away)
 
 
@@ -70,8 +70,16 @@ def survivor_room_bytes(fleet: Fleet, layout: Layout, node: NodeId, lots: LotSet
 
 def _away(fleet: Fleet, present: Layout) -> tuple[NodeId, ...]:
     """Return the devices on which a layout's context counts, and which are not fully back."""
-    able = {n for n, device in fleet.devices.items() if device.standing is Standing.READY}
-    return tuple(sorted(present.holders.union(present.awaited) - able)[:PARTICIPANTS_MAX])
+    return tuple(sorted(present.holders.union(present.awaited) - _ready(fleet))[:PARTICIPANTS_MAX])
+
+
+def _has_newcomer(fleet: Fleet, present: Layout) -> bool:
+    known = {each.device for each in present.participants if each.standing is Standing.READY}
+    return bool(_ready(fleet) - known - {*present.awaited})
+
+
+def _ready(fleet: Fleet) -> set[NodeId]:
+    return {node for node, device in fleet.devices.items() if device.standing is Standing.READY}
 
 
 def _beside_budget(fleet: Fleet, node: NodeId) -> int:

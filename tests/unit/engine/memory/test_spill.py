@@ -95,6 +95,18 @@ def test_a_loss_costs_as_little_as_with_copies_in_memory(spilling, route, exact,
     assert shared or becomes(lambda: not any(d.model.kv.copies.spilled_bytes for d in three))
 
 
+def test_a_cache_that_holds_one_checkpoint_keeps_the_copied_one_too(spilling, exact) -> None:
+    """Only every second checkpoint is copied, and all ranks must resume at the same."""
+    three = spilling((A, B, C), test_copier.GROUP)
+    request = three[0].until(begin(three[0], PROMPT, 170), 166)
+    assert written(*three)
+    for each in three:
+        each.model.kv.trim()
+        each.model.kv.cached_bytes_max = 1 << 62
+    assert resumes_at(three[0], request, three[1]) >= FULL + 2 * PAGE_TOKENS
+    assert exact(request)
+
+
 def test_nothing_is_written_until_a_conversation_in_use_lacks_memory(spilling, tmp_path) -> None:
     asked, owner = spilling((A, B), [Span(B, 0, LAYERS)], 1 << 62)
     kv = asked.model.kv

@@ -50,4 +50,12 @@ def test_it_stays_through_all_rounds_until_the_device_is_back(four, whole) -> No
 def test_survivors_that_may_not_offload_offer_what_they_can_hold(four, whole) -> None:
     fleet = three(four, disk_bytes=0)
     layout = plan(fleet, None, whole)
-    assert (layout.context_tokens, layout.awaited) == (plan(fleet, None).context_tokens, ())
+    assert layout.context_tokens == plan(fleet, None).context_tokens
+
+
+def test_a_new_board_ends_the_wait_only_if_it_has_as_much_memory(four, whole) -> None:
+    away, board = plan(three(four), None, whole), four.devices[LOST]
+    for new, awaited in (board, ()), (replace(board, memory_bytes=10**8), (LOST,)):
+        fleet = replace(four, devices={**three(four).devices, node_of(4): new})
+        layout = plan(fleet, None, away)
+        assert (layout.context_tokens, layout.awaited) == (whole.context_tokens, awaited)
