@@ -104,7 +104,7 @@ def compare_pause(manifest: Manifest, tokens: int, standbys: str) -> None:
         for device in bench.devices:
             device.take_lines("fetched")
         row = bench.row(Role.RANK, "kill", bench.kill_victim, at_piece=KILL_AT_PIECE, disk_mb=ANY)
-        copies_s = max(float(each.take_lines("fetched")[0]) for each in bench.present)
+        copies_s = max(float(s) for each in bench.present for s in each.take_lines("fetched")[:1])
     assert loss.weights_s is not None
     assert loss.copies_s is not None
     for part, plan_s, lab_s in (

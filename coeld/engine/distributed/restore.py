@@ -32,8 +32,11 @@ class Restorer:
         return shards & ~fmt.state_shards if prefix.index < pages - state_pages(fmt) else shards
 
     def add_local(self, prefix: Prefix, pages: int) -> None:
+        """Also protect the checkpoint after `pages`, which other pages would displace."""
         lacking = self.lacking(prefix, pages)
         self.add(prefix, [copy for copy in prefix.copies if copy.shards & lacking])
+        if prefix.index >= pages - state_pages(self._share.format):
+            self._kv.hold_checkpoint(self._table, prefix.index)
 
     def add(self, prefix: Prefix, copies: Sequence[Copy]) -> None:
         """Move copies into a page. No page before it may be skipped."""

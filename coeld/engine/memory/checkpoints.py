@@ -106,6 +106,7 @@ class CheckpointCache(KVCache):
         token_bytes = sum(each.token_bytes for each in manifest.caches if not each.window)
         self._interval = -(-2 * state // max(1, PAGE_TOKENS * token_bytes))
         self._sequences: dict[BlockTable, _Sequence] = {}
+        self._restoring: dict[BlockTable, list[Page]] = {}
         self._holders = Counter[Page]()
         self._idle: dict[Page, float] = {}
         """Maps pages with a checkpoint or saved inputs that no sequence holds to the time of their
@@ -192,8 +193,18 @@ class CheckpointCache(KVCache):
             if prefix.page and any(copy.shards & prefix.format.state_shards for copy in copies):
                 self._mark_idle(prefix.page)
 
+    def hold_checkpoint(self, table: BlockTable, index: int) -> None:
+        with self._lock:
+            for page in table.pages[index : index + 1]:
+                self._restoring.setdefault(table, []).append(page)
+                self._holders[page] += 1
+                self._idle.pop(page, None)
+
     def release(self, table: BlockTable, ended: bool = False) -> None:
         with self._lock:
+            for page in self._restoring.pop(table, ()):
+                self._holders -= Counter([page])
+                self._mark_idle(page)
             if sequence := self._sequences.get(table):
                 if ended:
                     self._thin_history(sequence, sequence.checkpoint + 1, (COPY_PAGES,))

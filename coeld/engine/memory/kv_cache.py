@@ -236,6 +236,9 @@ class KVCache:
                 self.copies.seal(prefix, page, copy.shards)
                 self.has_gpu_copies |= copy.gpu
 
+    def hold_checkpoint(self, table: BlockTable, index: int) -> None:
+        """Keep the state in a page of a table from `pin_pages`, until that is released."""
+
     def drop(self, prefix: Prefix, shards: ShardSet) -> None:
         """Free these shards of a page and their copies, unless a sequence uses them."""
         with self._lock:
@@ -265,7 +268,8 @@ class KVCache:
 
     def excess_bytes(self, spare_bytes: int = 0) -> int:
         """Return how much must be evicted for so many bytes to be free within the limits."""
-        cached_max = max(self.kept_bytes, self.cached_bytes_max - spare_bytes)
+        cached_max = self.cached_bytes_max - spare_bytes
+        cached_max = max(cached_max, self.kept_bytes or cached_max)
         return self._counted_bytes() - min(self.limit_bytes - spare_bytes, cached_max)
 
     def expire(self) -> None:

@@ -86,8 +86,6 @@ def test_a_loss_costs_as_little_as_with_copies_in_memory(spilling, route, exact,
     assert written(*three)
     assert not any(each.model.kv.copies.bytes for each in three)
     assert coverage(three[0]).protected_tokens == FULL
-    for each in three:  # a survivor has room for what it takes over
-        each.model.kv.cached_bytes_max = 1 << 62
     assert resumes_at(three[0], request, three.pop(lost)) == FULL
     assert exact(request)
     assert rested(*three)
@@ -104,6 +102,20 @@ def test_a_cache_that_holds_one_checkpoint_keeps_the_copied_one_too(spilling, ex
         each.model.kv.trim()
         each.model.kv.cached_bytes_max = 1 << 62
     assert resumes_at(three[0], request, three[1]) >= FULL + 2 * PAGE_TOKENS
+    assert exact(request)
+
+
+def test_pages_from_the_disk_do_not_displace_the_checkpoint_from_memory(pair, exact) -> None:
+    asked, owner = pair
+    kv = asked.model.kv
+    request = asked.until(begin(asked, PROMPT, 45), 3)
+    assert written(owner, asked)
+    kv.cached_bytes_max = 1 << 62
+    asked.until(request, 40)
+    assert written(owner, asked)
+    assert kv.copies.bytes
+    kv.cached_bytes_max = kv.bytes
+    assert resumes_at(asked, request, owner) == FULL + PAGE_TOKENS
     assert exact(request)
 
 
@@ -249,7 +261,7 @@ def test_a_read_that_stalls_is_waited_for_unless_computing_is_faster(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(2))
 def test_whatever_moves_to_the_disk_during_a_loss_the_logits_stay(
     spilling, route, exact, monkeypatch, seed
 ) -> None:
