@@ -24,7 +24,9 @@ from coeld.wire.layout import Layout, shares, stages
 NOTICING_S: Final = EngineSettings().call_deadline_ms / 1000
 RESTORE_PASSES: Final = 20
 """Decrypting a spilled copy and moving it into its page takes as long as reading so many times its
-size in weights (`benchmarks/run spilling`)."""
+size in weights."""
+PAGE_CALLS: Final = 2
+"""Each page also costs as much as serving so many calls. `benchmarks/run spilling` checks both."""
 
 
 class LossCost(NamedTuple):
@@ -137,5 +139,7 @@ class LossModel(NamedTuple):
             copies = after.resuming_bytes(tokens) - before.resuming_bytes(tokens)
         if not (speed := machine.disk_mb_per_s * 1e6):
             return None if weights or copies else (0.0, 0.0)
-        restoring_s = self.fleet.devices[node].read_ns(RESTORE_PASSES * copies) / 1e9
+        device, pages = self.fleet.devices[node], tokens // PAGE_TOKENS if copies else 0
+        restoring_s = device.read_ns(RESTORE_PASSES * copies) / 1e9
+        restoring_s += pages * PAGE_CALLS * device.cut_us / 1e6
         return weights / speed, copies / speed + restoring_s
