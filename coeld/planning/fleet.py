@@ -204,8 +204,9 @@ def parse_fleet(text: str, source: str) -> tuple[Machine, ...]:
 
 
 def _profile_name(text: str, known: Mapping[str, Profile]) -> str:
-    """Returns the profile whose name or title is `text`, such as "Raspberry Pi 5", or ""."""
-    for name, profile in known.items():
+    """Returns the profile whose name or title is `text`, such as "Raspberry Pi 5", or "". Of a
+    board's variants, that is the one with the plain name."""
+    for name, profile in sorted(known.items()):
         if _letters(text) in map(_letters, (name, profile.title, profile.title.split(",")[0])):
             return name
     return ""
