@@ -236,6 +236,9 @@ class ModelSync:
         """Fetch and load the first order's lots. `forget` may drop the order meanwhile."""
         order = self._orders[0]
         try:
+            if not await asyncio.to_thread(self._store.changed, model.name):
+                # `coeld model rm` has also deleted the trunk, whose shards load with the lots.
+                await self._fetch_trunk(await self._index.use(model))
             missing = await self._downloader.missing(await self._index.blobs_of(model, order.lots))
             download = self._downloader.fetch(missing, model.model, f"{len(missing)} experts")
             await run_until(self._load_arrived(model, order), download)
