@@ -1,6 +1,6 @@
 """Trained Gemma 3, whose activations are far less even than those of any generated model.
 
-COELD_GEMMA_GGUF names a GGUF file of Gemma 3 270M. Without it, these tests are skipped.
+GEMMA_GGUF names a GGUF file of Gemma 3 270M. Without it, these tests are skipped.
 """
 
 import os
@@ -14,12 +14,12 @@ from lab.daemons import driver
 from lab.daemons.several_models import coeld
 from lab.engines.row_codecs import TEXT, measured, predictions, shared_out, undisturbed
 
-FILE = os.environ.get("COELD_GEMMA_GGUF", "")
+FILE = os.environ.get("GEMMA_GGUF", "")
 NAME = "gemma"
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.xdist_group("gemma"),
-    pytest.mark.skipif(not FILE, reason="COELD_GEMMA_GGUF names no file of Gemma 3 270M"),
+    pytest.mark.skipif(not FILE, reason="GEMMA_GGUF names no file of Gemma 3 270M"),
 ]
 Window = tuple[list[int], np.ndarray]
 
