@@ -102,7 +102,7 @@ def request_for(
     text.check(ask.stop_token_ids, "stop_token_ids")
     sampler = Sampler(
         sampling_of(
-            _with_text_bias(text, ask), text.manifest.sampling, text.manifest.suppress_tokens
+            _with_all_biases(text, ask), text.manifest.sampling, text.manifest.suppress_tokens
         ),
         prompt.tokens,
         rules=mask,
@@ -136,9 +136,10 @@ def request_for(
     )
 
 
-def _with_text_bias(text: ModelText, ask: GenerationRequest) -> GenerationRequest:
+def _with_all_biases(text: ModelText, ask: GenerationRequest) -> GenerationRequest:
     bias = {token: value for one, value in ask.text_bias.items() for token in text.tokens(one)}
-    return replace(ask, logit_bias=bias | ask.logit_bias)
+    banned = dict.fromkeys(text.eos_tokens if ask.bans_eos else (), -events.BIAS_MAX)
+    return replace(ask, logit_bias=bias | ask.logit_bias | banned)
 
 
 def _guard(text: ModelText, ask: GenerationRequest) -> RepetitionGuard | None:

@@ -193,6 +193,10 @@ class TokenBudget(Protocol):
         """Count the next token."""
         ...
 
+    def exhaust(self) -> bool:
+        """Give up what is left. Returns False if the present token does not count against it."""
+        ...
+
 
 class Likely(NamedTuple):
     """Pairs a token with the natural logarithm of its probability."""
@@ -312,6 +316,8 @@ class Sampler:
         bounded = self.rules is not None and self.rules.bounds(passage)
         loops = not (bounded or self._was_bounded)
         self._unchecked_tokens, self._was_bounded = REPEATED_TOKENS, bounded
+        if loops and self.budget and self.budget.exhaust():
+            return False
         self.has_looped |= loops
         return loops and not (self.rules is not None and self.rules.leave_loop(passage))
 

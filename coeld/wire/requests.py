@@ -22,6 +22,8 @@ REPORTED_SAMPLING: Final = (
     *("temperature", "top_p", "frequency_penalty", "presence_penalty"),
     *("top_k", "min_p", "repetition_penalty"),
 )
+BIAS_MAX: Final = 100.0
+"""This bounds a logit bias. Its negative bans a token, unless a grammar leaves no other."""
 USUAL_SAMPLING: Final = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
 """llama.cpp and Ollama sample like this if neither the request nor the model sets a value."""
 
@@ -161,6 +163,8 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     decode_s_max: float = 0.0
     """The answer ends at the first line break after this much decoding; 0 sets no limit."""
     ignore_eos: bool = False
+    bans_eos: bool = False
+    """The end tokens are never sampled, which is what llama.cpp means by `ignore_eos`."""
     skip_special_tokens: bool = True
     repetition_guard: bool = True
     """End an answer that only repeats itself."""

@@ -46,6 +46,14 @@ class ReasoningBudget:
         self._forced = self._forced[1:]
         self._left -= bool(self._parser.reasoning_end)
 
+    def exhaust(self) -> bool:
+        """Have reasoning that only repeats itself closed now. Returns False outside of reasoning,
+        and if the budget was used up already."""
+        if self._left < 0 or not self._parser.reasoning_end:
+            return False
+        self._left = -1
+        return True
+
 
 def budget_for(
     text: ModelText, ask: GenerationRequest, expected: Expected, parser: OutputParser, begun: str

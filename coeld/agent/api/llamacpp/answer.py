@@ -23,8 +23,9 @@ from coeld.wire.requests import (
 
 NO_SLOT: Final = -1
 """coeld has no slots that a client could name."""
+BIAS_CHARS: Final = 32
 REPEATED_CHARS_MAX: Final = 4096
-"""Each of several answers repeats its prompt and stop strings only if they are this short."""
+"""Each of several answers repeats its prompt, stop strings and biases only up to this size."""
 
 
 class NativeCompletion(Exchange):
@@ -85,8 +86,9 @@ class NativeCompletion(Exchange):
     def _result(self, done: Done) -> dict[str, Any]:
         ask = self.asks[len(self._results)]
         prompt = ask.prompt if isinstance(ask.prompt, str) else ""
-        if self.asks[1:] and len(prompt) + sum(map(len, ask.stop)) > REPEATED_CHARS_MAX:
-            prompt, ask = "", replace(ask, stop=())
+        chars = len(prompt) + sum(map(len, ask.stop)) + BIAS_CHARS * len(ask.logit_bias)
+        if self.asks[1:] and chars > REPEATED_CHARS_MAX:
+            prompt, ask = "", replace(ask, stop=(), logit_bias={})
         stop_type = "word" if done.stop_sequence else "eos"
         result = self._chunk(self._pieces) | {
             "stop": True,
@@ -119,6 +121,7 @@ def generation_settings(ask: GenerationRequest, sampling: dict[str, float]) -> d
         "max_tokens": limit,
         "n_probs": ask.logprobs or 0,
         "stop": ask.stop,
+        "logit_bias": [{"token": token, "bias": bias} for token, bias in ask.logit_bias.items()],
         "ignore_eos": ask.ignore_eos,
         "stream": ask.stream,
     }

@@ -91,7 +91,7 @@ class Props:
         if key not in self._stored:
             async with self._reading:
                 self._stored = {k: kept for k, kept in self._stored.items() if k in installed}
-                with suppress(ModelError, OSError, ValueError):  # its files may be on their way
+                with suppress(ModelError, OSError, ValueError, msgspec.DecodeError):
                     store = self._models.library.store_view()
                     known = self._stored.get(key)
                     self._stored[key] = known or await asyncio.to_thread(_read, store, model)
@@ -99,7 +99,7 @@ class Props:
 
 
 def _read(store: Store, model: Installed) -> _Stored:
-    """Raises ModelError, OSError, ValueError."""
+    """Raises ModelError, OSError, ValueError or DecodeError while a file is missing or damaged."""
     manifest = store.version(model.name, model.release.model)
     template, tokenizer = (
         store.blob_path(ref).read_bytes() if ref else b""

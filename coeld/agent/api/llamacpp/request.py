@@ -102,6 +102,7 @@ def _parse(fields: dict[str, Any], body: NativeBody, sources: list[dict[str, Any
     choices = len(parsed.asks) // len(sources)
     asks = (replace(ask, **sources[at // choices]) for at, ask in enumerate(parsed.asks))
     return parsed._replace(asks=tuple(asks)).amended(
+        bans_eos=parsed.asks[0].ignore_eos,
         indent_min=body.n_indent,
         decode_s_max=max(0, body.t_max_predict_ms) / 1000,
         return_tokens=body.return_tokens or parsed.stream,

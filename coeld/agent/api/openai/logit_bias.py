@@ -6,8 +6,8 @@ from typing import Annotated, Any, Final
 from msgspec import Meta
 
 from coeld.errors import BadRequest
+from coeld.wire.requests import BIAS_MAX
 
-BIAS_MAX: Final = 100
 TEXT_CHARS_MAX: Final = 4096
 """All texts together may be this long, because the engine tokenizes them in one step."""
 TOKEN_ID: Final = re.compile(r"-?[0-9]{1,18}")
@@ -23,7 +23,7 @@ def biases_of(given: LogitBias) -> dict[str, Any]:
         given = [(int(k) if TOKEN_ID.fullmatch(k) else k, value) for k, value in given.items()]
     if any(value is True for _, value in given):
         raise BadRequest("logit_bias: a bias is a number, or false to ban a token.", "logit_bias")
-    biases = {key: float(-BIAS_MAX if value is False else value) for key, value in given}
+    biases = {key: -BIAS_MAX if value is False else value for key, value in given}
     texts = {key: value for key, value in biases.items() if isinstance(key, str)}
     if sum(map(len, texts)) > TEXT_CHARS_MAX:
         text = f"logit_bias: its texts exceed {TEXT_CHARS_MAX} characters. Send token ids."

@@ -37,11 +37,14 @@ def test_texts_may_stand_between_tokens(family) -> None:
     assert prompt.tokens == [5, *text.tokens("ab"), 6]
 
 
-def test_a_bias_on_a_text_applies_to_its_tokens(family) -> None:
+def test_a_bias_on_a_text_applies_to_its_tokens_and_the_end_can_be_banned(family) -> None:
     text = family("qwen")
     ask = GenerationRequest(prompt="a", text_bias={"z": 5.0}, max_tokens=3)
     logits = np.zeros(text.manifest.shape.vocab, np.float32)
     assert generated(text, ask, lambda sampler: sampler.choose(logits)).text == "zzz"
+    logits[[*text.eos_tokens]] = 20
+    banning = replace(ask, bans_eos=True)
+    assert generated(text, banning, lambda sampler: sampler.choose(logits)).text == "zzz"
 
 
 @pytest.mark.parametrize("seed", range(20))

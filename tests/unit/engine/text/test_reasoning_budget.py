@@ -101,6 +101,13 @@ def test_a_character_is_finished_first(family, form, budget: int) -> None:
     assert set(heard.reasoning) == {"\u5abd"}
 
 
+def test_reasoning_that_loops_is_closed_early_instead_of_cut_off(family) -> None:
+    ask = replace(ASK, reasoning_budget_tokens=1000, max_tokens=1200)
+    heard, _ = brooding(family("qwen3.5"), ask, "", "Bern.")
+    assert (heard.text, heard.reason, heard.done["repeats"]) == ("Bern.", "stop", False)
+    assert heard.done["completion_tokens"] < 200
+
+
 def test_reasoning_that_is_continued_counts(family) -> None:
     begun = Message(role="assistant", content="", reasoning="so " * 20)
     ask = replace(ASK, messages=(QUESTION, begun), continue_final=True)

@@ -79,6 +79,7 @@ def test_what_cannot_be_honoured_is_refused_by_name(fields: dict, param: str) ->
     ("fields", "expected"),
     [
         ({}, {"temperature_last": True, "max_tokens": None, "top_k": None}),
+        ({"ignore_eos": True}, {"bans_eos": True}),
         ({"n_predict": 0}, {"max_tokens": 0}),
         ({"n_predict": -1, "max_tokens": 5}, {"max_tokens": None}),
         ({"seed": 2**32 - 1, "top_k": -1}, {"seed": None, "top_k": 0}),
