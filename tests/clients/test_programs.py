@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from coeld.store.store import Store
+
 pytestmark = [pytest.mark.model, pytest.mark.swarm, pytest.mark.slow]
 PROGRAMS = Path(__file__).parent / "programs"
 
@@ -26,5 +28,18 @@ def test_a_program_does_what_its_quick_start_shows(url: str, name: str, package:
         pytest.skip("the group `clients` is not installed")
     command = [sys.executable, str(PROGRAMS / f"{name}.py"), url, "smollm2-135m-instruct"]
     environment = os.environ | {"LITELLM_LOCAL_MODEL_COST_MAP": "True"}  # else it asks the internet
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
+def test_a_client_of_llamacpp_gets_its_whole_text_from_a_swarm_that_loses_a_device(
+    granite_store: Store, tmp_path: Path
+) -> None:
+    if find_spec("llamacpp_client") is None:
+        pytest.skip("the group `clients` is not installed")
+    module = "tests.clients.programs.with_llamacpp_client"
+    command = ["unshare", "-n", sys.executable, "-m", module, str(tmp_path)]
+    environment = os.environ | {"COELD_STORE": str(granite_store.root)}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

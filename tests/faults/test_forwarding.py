@@ -270,6 +270,7 @@ def streamed(device: Device, path: str, body: Json, stack: ExitStack) -> Iterato
 def test_every_protocol_continues_with_the_same_text(trio) -> None:
     messages = [{"role": "user", "content": "Go on."}]
     form = {"type": "json_schema", "name": "ways", "schema": SCHEMA}
+    budget = {"continue_final_message": True, "thinking_budget_tokens": 45, "max_tokens": 70}
     protocols = {
         "/v1/completions": (
             {"prompt": "Go on.", "max_tokens": 60, "echo": True, "frequency_penalty": 1} | LONG,
@@ -286,6 +287,14 @@ def test_every_protocol_continues_with_the_same_text(trio) -> None:
         "/api/chat": (
             {"messages": messages, "format": SCHEMA, "options": SAMPLED},
             lambda event: event["message"]["content"],
+        ),
+        "/v1/chat/completions": (
+            {
+                "messages": [*messages, {"role": "assistant", "content": "<think>"}],
+                **budget,
+                **LONG,
+            },
+            lambda event: event["choices"][0]["delta"].get("content") or "",
         ),
         "/completion": (
             {"prompt": "Go on.", "n_predict": 60, "n_probs": 1} | LONG,
@@ -311,6 +320,7 @@ def test_every_protocol_continues_with_the_same_text(trio) -> None:
 
     entry, *others = trio.devices
     undisturbed = texts()
+    assert all(undisturbed)
     with paused(entry):
         trio.hold.touch()
         assert texts(kill_both) == undisturbed
