@@ -2,7 +2,9 @@
 
 The first table compares prefill and decode while copies are written with the same while they fit in
 memory, by turns. The second kills a rank, and compares the parts of the pause with the prediction
-of `coeld plan`: once with the standbys' weights in memory, and once with them on the disk.
+of `coeld plan`: once with the standbys' weights in memory, and once with them on the disk. The
+survivors get more memory at the kill: moving their experts into the pool would share the lab's one
+core with those parts, where a board has four.
 """
 
 import argparse
@@ -10,14 +12,16 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import cycle, islice
 from pathlib import Path
-from random import Random
 from statistics import median
 
 import msgspec
+from tokenizers import Tokenizer
 
+from benchmarks.api.serving import TEXT
 from benchmarks.distributed.swarm import PI_SPEED
-from benchmarks.faults.fault_bench import ANY, Bench, Role, budget_mb
+from benchmarks.faults.fault_bench import ANY, Bench, Member, Role, budget_mb
 from benchmarks.faults.fault_scenes import GROUP, swarm
 from benchmarks.faults.faults import print_cells
 from benchmarks.faults.long_scenes import ANSWER_S_MAX, spilled
@@ -51,7 +55,9 @@ def four_pis(manifest: Manifest, share: float) -> Iterator[Bench]:
 
 
 def prompt_of(manifest: Manifest, tokens: int) -> list[int]:
-    return Random(0).choices(range(256, manifest.shape.vocab - 256), k=tokens)
+    """Return prose. After random tokens, an answer repeats itself and uses only a few experts."""
+    tokenizer = Tokenizer.from_file(str(Store(default_store()).blob_path(manifest.tokenizer)))
+    return [*islice(cycle(tokenizer.encode(TEXT).ids), tokens)]
 
 
 def speeds(bench: Bench, manifest: Manifest, tokens: int, spills: bool) -> tuple[float, float, int]:
@@ -81,16 +87,19 @@ def compare_speeds(manifest: Manifest, tokens: int, rounds: int) -> None:
 
 
 def predicted(bench: Bench, manifest: Manifest, tokens: int) -> LossCost:
-    """Plan the running swarm, with as little memory as `leave_memory_for` has left it."""
-    machines = swarm_machines(msgspec.convert(bench.entry.wait(), DaemonStatus))
-    model = loss_model(forecast(manifest.demand(), machines, Workload(spans=False)))
-    assert model is not None
+    """Plan the running swarm, whose copies are on the disks."""
+    status = msgspec.convert(bench.entry.wait(), DaemonStatus)
+    ranks = [each for each in swarm_machines(status) if each.node in status.node.routes.primary]
+    model = loss_model(forecast(manifest.demand(), ranks, Workload(split=True, spans=False)))
+    if model is None or len(model.layout.holders) != len(ranks):
+        raise driver.Failed("the plan has another layout than the swarm")
     holders = {}
     for node, holder in model.holders.items():
         memory = holder.memory
         available = memory.available - memory.spare + memory.cache.bytes(tokens)
         holders[node] = holder._replace(memory=memory._replace(available=available))
-    return model._replace(holders=holders).worst(tokens)
+    copies_s = model._replace(holders=holders).worst(tokens).copies_s
+    return model.worst(tokens)._replace(copies_s=copies_s)
 
 
 def compare_pause(manifest: Manifest, tokens: int, standbys: str) -> None:
@@ -103,7 +112,13 @@ def compare_pause(manifest: Manifest, tokens: int, standbys: str) -> None:
         loss = predicted(bench, manifest, tokens + PAGE_TOKENS)
         for device in bench.devices:
             device.take_lines("fetched")
-        row = bench.row(Role.RANK, "kill", bench.kill_victim, at_piece=KILL_AT_PIECE, disk_mb=ANY)
+
+        def kill() -> list[Member]:
+            for device in bench.devices:
+                device.set_memory(1 << 32)
+            return bench.kill_victim()
+
+        row = bench.row(Role.RANK, "kill", kill, at_piece=KILL_AT_PIECE, disk_mb=ANY)
         copies_s = max(float(s) for each in bench.present for s in each.take_lines("fetched")[:1])
     assert loss.weights_s is not None
     assert loss.copies_s is not None

@@ -132,7 +132,10 @@ class LossModel(NamedTuple):
         demand, (machine, memory, held) = self.fleet.demand, self.holders[node]
         owned = shares(self.layout.primary, demand.experts).get(node, 0)
         held_bytes = demand.bytes_of(lots & held, self.layout.requantized_lots)
-        weights = demand.bytes_of(lots & ~held) + max(0, held_bytes - (room_bytes or held_bytes))
+        # The KV cache displaces any experts, and not first those that no request needs.
+        all_bytes = max(held_bytes, memory.weights - demand.trunk_bytes)
+        displaced = min(held_bytes, max(0, all_bytes - room_bytes)) if room_bytes else 0
+        weights = demand.bytes_of(lots & ~held) + displaced
         copies = 0
         if not memory.protects(tokens, tokens):
             before, after = (cache_share(demand, each) for each in (owned, lots))

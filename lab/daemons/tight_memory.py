@@ -43,6 +43,10 @@ class TightDevice(FaultyDevice):
             file.write(SITECUSTOMIZE.format(root=root, folder=str(self.folder)))
         return command
 
+    def set_memory(self, size_bytes: int) -> None:
+        (new := self.folder / "memory.new").write_text(str(size_bytes))
+        new.replace(self.folder / "memory")
+
 
 def leave_memory_for(devices: Sequence[TightDevice], manifest: Manifest, tokens: int) -> None:
     """Leave each loaded device memory for its own part of so many tokens, and for no copies."""
@@ -58,9 +62,7 @@ def leave_memory_for(devices: Sequence[TightDevice], manifest: Manifest, tokens:
         pages = (1 + SPARE_SHARE) * -(-tokens // PAGE_TOKENS) * share.kv.bit_count()
         pages += STATES_PER_REQUEST * share.state.bit_count()
         pages += SAVED_PAGES * share.replayed.bit_count()
-        size = stats["offload"]["expert_bytes"] + int(pages) * OS_PAGE + MARGIN_BYTES
-        (new := device.folder / "memory.new").write_text(str(size))
-        new.replace(device.folder / "memory")
+        device.set_memory(stats["offload"]["expert_bytes"] + int(pages) * OS_PAGE + MARGIN_BYTES)
 
 
 def install(name: str) -> None:
