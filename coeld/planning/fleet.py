@@ -97,6 +97,7 @@ class Machine:
     pace: Pace = FULL_PACE
     requests_max: int = 0
     """`FleetDevice` explains these two."""
+    has_gpu: bool = False
 
     @property
     def memory_known(self) -> bool:
@@ -130,6 +131,7 @@ class Profile(Struct, frozen=True, forbid_unknown_fields=True):
     """This is false if its speed is an estimate."""
     source: Line
     ethernet: Ethernet | None = None
+    has_gpu: bool = False
 
 
 class Devices(Struct, frozen=True, forbid_unknown_fields=True):
@@ -260,6 +262,7 @@ def _machine(some: Devices, profile: Profile) -> Machine:
         source="the fleet file" if some.kernel_mb_per_s else profile.source,
         cut_source="the fleet file" if some.cut_us else profile.cut_source,
         ethernet=profile.ethernet,
+        has_gpu=profile.has_gpu,
         cache_bytes=int(memory_bytes * CACHE_SHARE),
         available_bytes=int(available),
         share=(some.share or 1, some.share_tokens_per_s) if some.share_tokens_per_s else None,
@@ -284,7 +287,8 @@ def _running_machine(member: MemberStatus, reserve_bytes: int) -> Machine:
     disk_mb_per_s = member.disk_mb_per_s
     return Machine(
         name=member.name or member.node,
-        profile="this kind",
+        profile=f"device like {member.name}",
+        has_gpu=bool(member.gpu_name),
         budget_bytes=member.memory_budget_bytes,
         kernel_mb_per_s=max(1, member.kernel_mb_per_s),
         row_mb_per_s=member.row_mb_per_s or 8 * max(1, member.kernel_mb_per_s),

@@ -412,5 +412,7 @@ def changes(found: Forecast) -> list[tuple[str, Forecast]]:
         tried.append(("gigabit Ethernet instead of the measured links", wired, usage))
     if not usage.split and found.whole:
         split = replace(usage, split=True)
-        tried.append(("tensor parallelism (--split)", machines, split))
+        tried.append(
+            ("tensor parallelism (--split), which the daemon would not choose", machines, split)
+        )
     return [(what, forecast(found.demand, others, asked)) for what, others, asked in tried]

@@ -54,6 +54,24 @@ def test_a_number_with_separators_gets_the_number_to_write(number: str) -> None:
     assert digits == re.sub(r"\D", "", number)
 
 
+def test_the_budget_that_a_plan_advises_makes_the_model_fit(capsys: Captured) -> None:
+    plan = "plan", "--model", "smollm2-135m-instruct", "--devices", "raspberry-pi-5-4gb"
+    assert main([*plan, "--budget-mb", "10"]) == 3
+    budget_mb = parse(written(capsys.readouterr().out)).memory.budget_mb
+    coeld(*plan, "--budget-mb", budget_mb)
+    assert capsys.readouterr().err == ""
+    coeld(*plan, "--budget-mb", 22_000)
+    assert "less than its budget of 22,000 MB" in capsys.readouterr().err
+
+
+def test_a_plan_names_the_hardware_that_it_does_not_use(capsys: Captured) -> None:
+    coeld("plan", "--model", "smollm2-135m-instruct", "--devices", "jetson-orin-nx,raspberry-pi-4")
+    summary = capsys.readouterr().out.partition("These are estimates")[0]
+    assert "No share of the work goes to raspberry-pi-4." in summary
+    assert "not the GPU of jetson-orin-nx." in summary
+    assert "--split" not in summary
+
+
 def test_a_typo_stops_what_would_change_a_store(tmp_path, tiny_gguf, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("COELD_STORE", raising=False)

@@ -20,7 +20,7 @@ def summary_lines(
     plan: Forecast, changes: Changes, devices_needed: int | None, smaller: Smaller | None = None
 ) -> list[str]:
     """Return a few short lines. `devices_needed` counts devices like the largest."""
-    lines = [_fit(plan), *_disk(plan), _speed(plan), *_users(plan)]
+    lines = [_fit(plan), *_disk(plan), _speed(plan), *_users(plan), *_unused(plan)]
     lines.append(f"Would help: {_advice(plan, changes)}.")
     if devices_needed and devices_needed > len(plan.machines):
         largest = max(plan.machines, key=lambda machine: machine.budget_bytes)
@@ -146,6 +146,18 @@ def _users(plan: Forecast) -> list[str]:
     return [f"With {users} users at once: {_rounded(plan.user_tokens_per_s)} tok/s for each."]
 
 
+def _unused(plan: Forecast) -> list[str]:
+    """Name the hardware that adds nothing to the predicted speed."""
+    lines = []
+    if plan.runs:
+        both = zip(plan.machines, plan.owned, strict=True)
+        if idle := [m.name for m, lots in both if not lots and m.name not in plan.replica_names]:
+            lines.append(f"No share of the work goes to {', '.join(idle)}.")
+    if gpus := [machine.name for machine in plan.machines if machine.has_gpu]:
+        lines.append(f"Only CPUs are counted, not the GPU of {', '.join(gpus)}.")
+    return lines
+
+
 def rough_duration(seconds: float) -> str:
     """Return an estimate in one unit, such as "45 s", "3 min" or "2.5 h"."""
     if seconds < 120:
@@ -159,7 +171,8 @@ def _rounded(tokens_per_s: float) -> str:
 
 def _advice(plan: Forecast, changes: Changes) -> str:
     """Name the change that brings the most speed, or else a way to make the model fit."""
-    what, best = max(changes, key=lambda change: change[1].user_tokens_per_s)
+    possible = (change for change in changes if change[1].usage == plan.usage)  # not --split
+    what, best = max(possible, key=lambda change: change[1].user_tokens_per_s)
     if best.user_tokens_per_s > GAIN_MIN * plan.user_tokens_per_s:
         each = " for each" if plan.usage.summary.users > 1 else ""
         return f"{what} ({_rounded(best.user_tokens_per_s)} tok/s{each})"
@@ -167,7 +180,7 @@ def _advice(plan: Forecast, changes: Changes) -> str:
         return "a shorter context (--context-tokens), or more devices"
     if not plan.runs:
         budget_mb = -(-enough_each(plan) // 1_000_000)
-        return f"more devices, fewer bits, or memory.budget_mb = {budget_mb} on each"
+        return f"more devices, fewer bits, or `budget_mb = {budget_mb}` under [memory] on each"
     if plan.requantized or plan.resident:
         return "more memory, or a smaller model"
     return "a smaller model or faster devices; one more gains little"
