@@ -92,9 +92,10 @@ def test_a_typo_stops_what_would_change_a_store(tmp_path, tiny_gguf, monkeypatch
 @pytest.mark.slow
 def test_the_command_of_a_verdict_installs_the_model(tmp_path: Path, tiny_gguf: Path) -> None:
     device = Daemon(tmp_path / "pi", tmp_path / "my models", memory={"budget_mb": 100})
-    device.set(model={"name": str(tiny_gguf)}, engine={"threads": 1})
+    device.set(model={"name": "mine"}, engine={"threads": 1})
     with running(device):
-        paste(device.wait(lambda status: status["verdict"]["command"])["verdict"]["command"])
+        command = device.wait(lambda status: status["verdict"]["command"])["verdict"]["command"]
+        paste(command.replace("SOURCE", shlex.quote(str(tiny_gguf))))
         device.wait(serving)
 
 
