@@ -186,7 +186,8 @@ class Slot:
         if layout is None or layout != state.auction.outcome:
             return False
         is_settled = state.auction.state in (BidderState.STEADY, BidderState.WAITING)
-        return is_settled and swarm.me.origin not in swarm.lacking(layout)
+        is_loading = state.holdings.busy or swarm.me.origin in swarm.lacking(layout)
+        return is_settled and not is_loading
 
     @property
     def exceeds_share(self) -> bool:

@@ -106,6 +106,12 @@ class Swarm:
         """Return the devices of a layout that do not have the model open."""
         return layout.devices.difference(self.records)
 
+    def outlooks(self, layout: Layout) -> set[frozenset[NodeId]]:
+        """Return the sets of devices without which a new layout has to work: those that are gone,
+        and at first also those that await a test."""
+        untested = (node for node, offer in self.records.items() if offer.device.relapses.untested)
+        return {self.gone(layout), self.gone(layout) | layout.holders.intersection(untested)}
+
     def room_bytes(self, node: NodeId, offloading: bool = False) -> int:
         """Return a device's room for lots: in memory, or with their experts on its disk."""
         offer = self.records[node]

@@ -193,7 +193,7 @@ class SimEngine:
         await self._compute(is_test)
         is_whole = self._device.warm == self._world.demand.all_lots
         self._held.whole = range(self._world.demand.layers * is_whole)
-        self._router.is_testing = is_test
+        self._held.bits, self._router.is_testing = self._device.serving, is_test
         route, self._router.is_testing = self._router.route(), False
         self._router.check(route)
         nodes = [node for stage in route.stages for node in ranks(stage)]

@@ -156,7 +156,7 @@ def test_granite_outlives_stalling_cards_a_wrong_board_and_a_kill(granite_store,
     prompt = " ".join(f"Ship {n} left the harbour on day {n * 7 % 365}." for n in range(215))
     with ExitStack() as stack:
         try:
-            cards = [stack.enter_context(card(tmp_path / f"card{n}", 3000)) for n in range(4)]
+            cards = [stack.enter_context(card(tmp_path / f"card{n}", 8000)) for n in range(4)]
         except NoCard as why:
             pytest.skip(str(why))
         devices = stack.enter_context(running(granite_store, tmp_path, driver.GRANITE, 4, 0.6))

@@ -201,7 +201,9 @@ def test_random_faults(seed: int, at_once: int) -> None:
             assert {node for node, each in swarm.members.items() if each.engine_deaths} <= sick
             assert swarm.saved_relapses.keys() <= sick or at_once > 1
         await swarm.roles()
-        assert len(swarm.answers[-1].done.devices) == len(swarm.members)
+        table = members[0].device.table
+        assert {each.device for each in table.layout.participants} == swarm.members.keys()
+        assert len(swarm.answers[-1].done.devices) == len(table.layout.holders) >= 3
         for answer in swarm.answers:
             assert answer.text == answer.expected[: None if answer.done else len(answer.text)]
 

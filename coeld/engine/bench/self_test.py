@@ -1,7 +1,9 @@
 """Builds the request with which a device shows, after a relapse, that it computes correctly again.
 
-The device coordinates it on the layout's route, with its own share. In a group, the other ranks'
-checksums then check its results. Its pages are private, so no other request depends on them.
+The device coordinates it on the layout's route, with its own share or else as a standby. In a
+group, the other ranks' checksums then check its results.
+
+Its pages are private, so no other request depends on them.
 """
 
 from collections.abc import Callable

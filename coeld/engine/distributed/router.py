@@ -67,7 +67,7 @@ class Router:
         gone, avoided = layout.devices - {self._me, *table.addresses}, {*self.avoided}
         absent = table.absent - (table.slow & self.needed)
         if self.is_testing:
-            avoided, absent = avoided - {self._me}, absent - {self._me}
+            avoided, absent = avoided - {self._me}, absent - {self._me} | self._relieved(layout)
         choices = gone | absent | avoided, gone | avoided, gone | absent, gone
         known = layout.requantized, layout.generation, layout.offloading
         stranded = layout.blocks(choices[0]) is None
@@ -144,6 +144,14 @@ class Router:
                     health.clear(row.node, Condition.FAILED)
         else:
             health.failed(error.node, str(error))
+
+    def _relieved(self, layout: Layout) -> set[NodeId]:
+        """Return a holder in whose place this device is tested, if it is only a standby."""
+        for node in () if self._me in layout.holders else sorted(layout.holders):
+            lots = layout.standby_lots(self._me, [node])
+            if lots and not lots & ~self._experts.held.bits:
+                return {node}
+        return set()
 
     def _can_answer_alone(self, layout: Layout) -> bool:
         held = self._experts.held

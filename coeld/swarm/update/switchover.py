@@ -104,7 +104,10 @@ class Switchover:
             return Wish(room_bytes, servable_bytes)
         absent, complete = self.failover.absent - {me}, self.served == swarm.demand.all_lots
         needed = (swarm.shares(layout, absent) or swarm.shares(layout)).get(me, 0)
-        upcoming = swarm.shares(following, swarm.gone(following)).get(me, 0) if following else 0
+        upcoming = 0
+        if following:
+            for without in swarm.outlooks(following):
+                upcoming |= swarm.shares(following, without).get(me, 0)
         requantized = following.requantized_lots if following else layout.requantized_lots
         roomy = me in layout.holders and room_bytes >= swarm.demand.bytes_of(swarm.demand.all_lots)
         copies_all = me in layout.replicas or (roomy and not layout.requantized)
@@ -135,6 +138,6 @@ class Switchover:
         return served(swarm, layout, failover(swarm, layout).absent) == swarm.demand.all_lots
 
     def _is_prepared(self, swarm: Swarm, layout: Layout) -> bool:
-        waiting = swarm.lacking(layout, swarm.gone(layout))
+        waiting = {n for without in swarm.outlooks(layout) for n in swarm.lacking(layout, without)}
         prepared = (swarm.records[node].model.prepared == layout.fingerprint for node in waiting)
         return swarm.can_run(layout) and all(prepared)

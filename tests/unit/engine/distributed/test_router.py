@@ -98,6 +98,18 @@ def test_an_avoided_device_is_tried_again_if_its_standby_refuses(asked, clock) -
         clock.now_s += router.SECOND_CHANCE_S
 
 
+def test_a_standby_is_tested_in_its_holders_place_once_it_has_loaded(device, tiny) -> None:
+    made, addresses = device(A, lots=LOTS[1:]), dict.fromkeys((A, B), ("127.0.0.1", 1))
+    layout = layout_of(tiny.shape, {A: LOTS, B: LOTS}, [Span(B, 0, LAYERS)])
+    made.follow(RouteTable(tiny.hash, layout, addresses))
+    made.scheduler.router.is_testing = True
+    assert used(made) == [B]
+    made.model.load(LOTS[:1], LotForm.RESIDENT)
+    assert used(made) == [A]
+    made.scheduler.router.is_testing = False
+    assert used(made) == [B]
+
+
 def test_a_replica_answers_alone_only_with_all_lots_in_memory_in_the_layouts_bits(device) -> None:
     made, other = device(A, lots=LOTS[1:]), device(B)
     routed([other, made], [Span(B, 0, LAYERS)])
