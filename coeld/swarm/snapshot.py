@@ -91,6 +91,11 @@ class Swarm:
         return frozenset(node for offer in self.records.values() for node in offer.model.late)
 
     @cached_property
+    def untested(self) -> frozenset[NodeId]:
+        """Return the devices that get no work until they have passed a test."""
+        return frozenset(n for n, offer in self.records.items() if offer.device.relapses.untested)
+
+    @cached_property
     def opening(self) -> bool:
         """Return whether a device is opening the model, or about to switch to this version."""
         here = Release(self.demand.version, self.demand.model)
@@ -109,8 +114,7 @@ class Swarm:
     def outlooks(self, layout: Layout) -> set[frozenset[NodeId]]:
         """Return the sets of devices without which a new layout has to work: those that are gone,
         and at first also those that await a test."""
-        untested = (node for node, offer in self.records.items() if offer.device.relapses.untested)
-        return {self.gone(layout), self.gone(layout) | layout.holders.intersection(untested)}
+        return {self.gone(layout), self.gone(layout) | layout.holders & self.untested}
 
     def room_bytes(self, node: NodeId, offloading: bool = False) -> int:
         """Return a device's room for lots: in memory, or with their experts on its disk."""

@@ -1,9 +1,13 @@
 """Faults that last or return cost few answers, and no healthy device."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
+from coeld.swarm.deployment.triggers import GRACE_S, Trigger, triggers
+from coeld.wire.copying import updated
+from coeld.wire.health import RelapseCause, RelapseRecord
 from tests.sim.test_failover import assert_all_answered, blamed, run
 
 SLOW = pytest.mark.slow
@@ -39,6 +43,20 @@ def test_a_device_that_always_miscomputes_fails_its_tests_and_joins_no_answer(ro
         assert swarm.saved_relapses.keys() == {faulty.id}
 
     run(scene, count=4)
+
+
+def test_a_loss_opens_a_round_at_once_if_the_rest_needs_an_untested_device() -> None:
+    async def scene(swarm) -> None:
+        seen = (await swarm.roles())[0].device.node.slots[0]
+        layout, (me, other, third, lost) = seen.placement.switchover.layout, seen.swarm.present
+        record = RelapseRecord(2, RelapseCause.WRONG.value, True, False)
+        untested = updated(third, device=updated(third.device, relapse_record=record))
+        for offer, delay_s in (third, GRACE_S), (untested, 0):
+            left = replace(seen.swarm, present=(me, other, offer))
+            due = triggers(left, layout, left.present)
+            assert due == {Trigger("{} is gone", lost.origin): delay_s}
+
+    run(scene, count=4, layers=5)
 
 
 @pytest.mark.parametrize("is_repaired", [True, pytest.param(False, marks=SLOW)])

@@ -89,7 +89,7 @@ def _losses(
         yield NO_STANDBY, DEBOUNCE_S
 
     def delay_s(*without: NodeId) -> float:
-        return GRACE_S if waits or swarm.can_run(layout, without) else 0.0
+        return GRACE_S if waits or swarm.can_run(layout, {*without, *swarm.untested}) else 0.0
 
     for node in sorted(layout.devices):
         record = swarm.records.get(node)

@@ -140,4 +140,5 @@ class Switchover:
     def _is_prepared(self, swarm: Swarm, layout: Layout) -> bool:
         waiting = {n for without in swarm.outlooks(layout) for n in swarm.lacking(layout, without)}
         prepared = (swarm.records[node].model.prepared == layout.fingerprint for node in waiting)
-        return swarm.can_run(layout) and all(prepared)
+        unusable = swarm.untested if swarm.gone(layout) else ()
+        return swarm.can_run(layout, unusable) and all(prepared)
