@@ -177,7 +177,7 @@ class FirstInstall:
     def _record_done(self, name: str) -> None:
         self._store.create()
         names = dict.fromkeys([*self._done_names(), name])
-        state_files.write(self._store.root / DONE_FILE, "\n".join(names).encode())
+        state_files.write(self._store.root / DONE_FILE, "\n".join(names).encode(), mode=0o644)
 
     async def _staged_bytes(self, task: Task) -> int:
         try:
