@@ -194,7 +194,7 @@ def test_desktop_apps_need_no_key_on_this_machine_only(device: Device) -> None:
 def test_another_machine_discovers_the_model_without_a_key(device: Device, key: str) -> None:
     assert json.loads(remote(path="/api/version")[2]).keys() == {"version"}
     (model,) = json.loads(remote(path="/api/tags", Host="pi.local:11434")[2])["models"]
-    assert model.keys() == {"name", "model", "details"}
+    assert model.keys() == {"name", "model", "details", "capabilities"}
     shown = json.loads(remote("POST", "/api/show", body=json.dumps(model))[2])
     assert shown["capabilities"] == ["completion", "tools"]
     assert "digest" in remote(path="/api/tags", X_Api_Key=key)[2]

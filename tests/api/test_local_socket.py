@@ -222,19 +222,16 @@ def test_bytes_that_are_no_http_harm_nobody(device: Device) -> None:
     assert device.request("GET", "/healthz")[1] == {"ok": True, "model": True}
 
 
-def test_an_engine_that_dies_fails_its_answers_and_comes_back(device: Device) -> None:
-    before = device.wait(serving)["engine"]
-    status, answer = device.request("POST", "/v1/chat/completions", chat("crash"))
-    assert (status, answer["error"]["code"]) == (503, "engine_gone")
-    after = device.wait(lambda status: serving(status) and status["engine"]["pid"] != before["pid"])
-    assert after["engine"]["restarts"] == before["restarts"] + 1
-
-
-def test_an_engine_that_babbles_is_replaced(device: Device) -> None:
-    before = device.wait(serving)["engine"]
-    status, answer = device.request("POST", "/v1/chat/completions", chat("babble"))
-    assert (status, answer["error"]["code"]) == (503, "engine_gone")
-    device.wait(lambda status: serving(status) and status["engine"]["pid"] != before["pid"])
+def test_an_engine_that_dies_or_babbles_fails_its_answers_and_comes_back(tmp_path: Path) -> None:
+    install(tmp_path / "store")
+    one = Device(tmp_path / "one", tmp_path / "store")
+    with running(one):
+        one.wait(serving)
+        for restarts, fault in enumerate(("crash", "babble"), 1):
+            status, answer = one.request("POST", "/v1/chat/completions", chat(fault))
+            assert (status, answer["error"]["code"]) == (503, "engine_gone")
+            one.wait(lambda now, n=restarts: serving(now) and now["engine"]["restarts"] == n)
+        assert coeld(one, "status").stdout.startswith("degraded: The engine of one keeps dying.")
 
 
 @pytest.mark.parametrize(
