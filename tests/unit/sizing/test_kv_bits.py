@@ -37,12 +37,12 @@ def test_sizes_are_those_of_a_page(dim: int) -> None:
     assert bytes_in(8, kv_bytes(mixer, 16, 1), dim) == kv_bytes(mixer, 8, 1)
 
 
-def test_four_pis_protect_nearly_the_whole_context_of_qwen3_30b(capsys) -> None:
+def test_four_pis_protect_the_whole_context_of_qwen3_30b(capsys) -> None:
     assert main([*COMMAND, "--quant", "Q4_K_M", "--json"]) == 0
     plan = json.loads(capsys.readouterr().out)
     assert plan["kv_cache_bits"] == 8
-    assert (plan["protected_tokens"], plan["request_tokens"]) == (38_720, 40_960)
-    assert [loss["recomputed_tokens"] for loss in plan["losses"]] == [*[PAGE_TOKENS] * 2, 4416]
+    assert (plan["protected_tokens"], plan["request_tokens"]) == (78_208, 40_960)
+    assert [loss["recomputed_tokens"] for loss in plan["losses"]] == [PAGE_TOKENS] * 3
 
 
 def test_doctor_points_to_auto_without_failing() -> None:
