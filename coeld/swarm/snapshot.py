@@ -114,7 +114,8 @@ class Swarm:
     def outlooks(self, layout: Layout) -> set[frozenset[NodeId]]:
         """Return the sets of devices without which a new layout has to work: those that are gone,
         and at first also those that await a test."""
-        return {self.gone(layout), self.gone(layout) | layout.holders & self.untested}
+        gone = self.gone(layout)
+        return {gone, gone | (layout.holders & self.untested)}
 
     def room_bytes(self, node: NodeId, offloading: bool = False) -> int:
         """Return a device's room for lots: in memory, or with their experts on its disk."""

@@ -138,6 +138,8 @@ class Switchover:
         return served(swarm, layout, failover(swarm, layout).absent) == swarm.demand.all_lots
 
     def _is_prepared(self, swarm: Swarm, layout: Layout) -> bool:
+        """A layout may need an untested device, which could otherwise never be tested. But if it
+        has also lost one, the next round replaces it."""
         waiting = {n for without in swarm.outlooks(layout) for n in swarm.lacking(layout, without)}
         prepared = (swarm.records[node].model.prepared == layout.fingerprint for node in waiting)
         unusable = swarm.untested if swarm.gone(layout) else ()
