@@ -32,11 +32,11 @@ RUN python3 -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb")
 FROM tools AS package
 COPY pyproject.toml setup.py ./
 COPY scripts/version.py scripts/
-COPY coeld/engine/native/allreduce coeld/engine/native/allreduce
-COPY coeld/engine/native/attention coeld/engine/native/attention
-COPY coeld/engine/native/kernels coeld/engine/native/kernels
-COPY coeld/engine/native/operators coeld/engine/native/operators
-COPY coeld/engine/native/support coeld/engine/native/support
+COPY coeld/engine/model/native/allreduce coeld/engine/model/native/allreduce
+COPY coeld/engine/model/native/attention coeld/engine/model/native/attention
+COPY coeld/engine/model/native/kernels coeld/engine/model/native/kernels
+COPY coeld/engine/model/native/operators coeld/engine/model/native/operators
+COPY coeld/engine/model/native/support coeld/engine/model/native/support
 RUN /tools/bin/python setup.py --quiet build_ext
 COPY . ./
 RUN /tools/bin/pip wheel --no-build-isolation --no-deps --no-index --wheel-dir /wheel . \

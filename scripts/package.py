@@ -70,7 +70,7 @@ def build_wheel(machine: str) -> Path:
         _PYTHON_HOST_PLATFORM=f"linux-{machine}",
     )
     (wheel,) = DIST.glob(f"coeld-{version()}-py3-none-{tag}.whl")
-    kernels = ZipFile(wheel).read("coeld/engine/native/_kernels.so")
+    kernels = ZipFile(wheel).read("coeld/engine/model/native/_kernels.so")
     assert max(map(int, re.findall(rb"GLIBC_2\.(\d+)", kernels))) <= GLIBC, "kernels need more"
     return wheel
 

@@ -1,5 +1,5 @@
 """Measures the pruning schedules of catalogue models, with the search that a daemon runs, and
-writes them to coeld/engine/pruning/schedules.toml. Missing models are installed first.
+writes them to coeld/engine/serving/pruning/schedules.toml. Missing models are installed first.
 """
 
 import argparse
@@ -7,12 +7,12 @@ import json
 import sys
 from pathlib import Path
 
-from coeld.engine.bench.measure import finish
 from coeld.engine.model.threads import use_threads
-from coeld.engine.open_model import OpenModel
-from coeld.engine.pruning import shipped
-from coeld.engine.pruning.search import METHOD, ScheduleSearch
-from coeld.engine.pruning.shipped import ShippedSchedules
+from coeld.engine.serving.bench.measure import finish
+from coeld.engine.serving.open_model import OpenModel
+from coeld.engine.serving.pruning import shipped
+from coeld.engine.serving.pruning.search import METHOD, ScheduleSearch
+from coeld.engine.serving.pruning.shipped import ShippedSchedules
 from coeld.importing.sources.catalogue import catalogue
 from coeld.store.store import Store, default_store
 from coeld.wire.pruning import Schedules

@@ -42,8 +42,8 @@ AGENT_TOOLS = {
 AGENT_FILES = (
     "coeld/host/cgroups.py",
     "coeld/host/cpu/topology.py",
-    "coeld/engine/vision/tilings.py",
-    "coeld/engine/vision/decoding.py",
+    "coeld/engine/serving/vision/tilings.py",
+    "coeld/engine/serving/vision/decoding.py",
 )
 """The agent's context is the first AGENT_CHARACTERS of these files of the repository."""
 AGENT_CHARACTERS = 17_500

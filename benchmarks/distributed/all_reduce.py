@@ -40,7 +40,7 @@ from coeld.ui.bench_swarm import split_s
 from lab.daemons import driver
 
 HERE = Path(__file__).parent
-ALL_REDUCE = driver.ROOT / "coeld/engine/native/allreduce"
+ALL_REDUCE = driver.ROOT / "coeld/engine/model/native/allreduce"
 WARM_UP_TOKENS, TURN_TOKENS = 20, 16
 PROMPT_TOKENS, ANSWER_TOKENS = 64, 24
 IDLE_S, IDLE_SAMPLES = 4, 3

@@ -21,15 +21,15 @@ from statistics import median
 import msgspec
 import numpy as np
 
-from coeld.engine import native
-from coeld.engine.batch import Batch, Opening, Segment, Usage
-from coeld.engine.bench.measure import open_local
-from coeld.engine.bench.timing import cut_us
-from coeld.engine.distributed.client import Silence
-from coeld.engine.distributed.frames import GroupKey, GroupPlan, RankInfo
-from coeld.engine.distributed.mesh import Mesh
-from coeld.engine.distributed.rank import Rank
-from coeld.engine.distributed.sockets import ALL_REDUCE_TIMERS, Congestion, prepare
+from coeld.engine.model import native
+from coeld.engine.model.batch import Batch, Opening, Segment, Usage
+from coeld.engine.parallel.mesh import Mesh
+from coeld.engine.parallel.rank import Rank
+from coeld.engine.parallel.transport.client import Silence
+from coeld.engine.parallel.transport.frames import GroupKey, GroupPlan, RankInfo
+from coeld.engine.parallel.transport.sockets import ALL_REDUCE_TIMERS, Congestion, prepare
+from coeld.engine.serving.bench.measure import open_local
+from coeld.engine.worker.timing import cut_us
 from coeld.host.retransmission import tune
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import to_bytes

@@ -34,10 +34,10 @@ from benchmarks.distributed.swarm import (
     request_for,
     swarm,
 )
-from coeld.engine.bench.measure import TokenCollector, finish, open_local
-from coeld.engine.open_model import OpenModel
-from coeld.engine.pruning.pruner import Pruner
-from coeld.engine.request import Request
+from coeld.engine.core.request import Request
+from coeld.engine.serving.bench.measure import TokenCollector, finish, open_local
+from coeld.engine.serving.open_model import OpenModel
+from coeld.engine.serving.pruning.pruner import Pruner
 from coeld.store.store import Store, default_store
 from lab.daemons import driver
 from lab.daemons.lab_swarm import group_size

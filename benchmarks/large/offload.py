@@ -25,8 +25,8 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.api.serving import NO_END, TOPICS, Answer, chat, essay, prose, row, texts
-from coeld.engine.offload.part_maps import whole_blocks
-from coeld.engine.offload.read_queue import new_buffer
+from coeld.engine.model.offload.part_maps import whole_blocks
+from coeld.engine.model.offload.read_queue import new_buffer
 from coeld.host.disk import open_uncached
 from coeld.planning.fleet import swarm_machines
 from coeld.planning.forecast import Workload, forecast

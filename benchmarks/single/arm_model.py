@@ -132,7 +132,10 @@ def sample(trace: Sequence[int], windows: int) -> Sequence[int]:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--core", choices=CORES, default="cortex-a76")
-    sources = {"default": ROOT / "coeld/engine/native", "help": "another version of the kernels"}
+    sources = {
+        "default": ROOT / "coeld/engine/model/native",
+        "help": "another version of the kernels",
+    }
     parser.add_argument("--sources", type=Path, metavar="DIR", **sources)
 
 

@@ -18,11 +18,11 @@ from statistics import mean
 
 from benchmarks.distributed.pruning import STORE, lab_prefills, pruner_of
 from benchmarks.single.token_fusion import LOST_SHARE_MAX
-from coeld.engine.batch import RowCount
-from coeld.engine.bench.measure import TokenCollector
+from coeld.engine.core.request import Request
+from coeld.engine.model.batch import RowCount
 from coeld.engine.model.threads import use_threads
-from coeld.engine.open_model import OpenModel
-from coeld.engine.request import Request
+from coeld.engine.serving.bench.measure import TokenCollector
+from coeld.engine.serving.open_model import OpenModel
 from lab.daemons import driver
 from lab.engines.facts import Fact, right_answers
 from lab.engines.held_out import chat, divergence, reference_for

@@ -12,9 +12,9 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from statistics import median
 
-from coeld.engine.bench.measure import TokenCollector, finish, open_local
-from coeld.engine.bench.prompts import real_prompts
-from coeld.engine.request import Request
+from coeld.engine.core.request import Request
+from coeld.engine.serving.bench.measure import TokenCollector, finish, open_local
+from coeld.engine.serving.bench.prompts import real_prompts
 from coeld.host.heap import keep_freed_buffers, use_one_heap
 from coeld.store.store import Store
 from lab.daemons.driver import GRANITE, install

@@ -22,11 +22,11 @@ from pathlib import Path
 
 import numpy as np
 
-from coeld.engine.batch import Batch, Opening, Segment, Usage
-from coeld.engine.bench.measure import open_local
-from coeld.engine.distributed.rank import Rank
-from coeld.engine.native import check_preference, in_use
-from coeld.engine.open_model import OpenModel
+from coeld.engine.model.batch import Batch, Opening, Segment, Usage
+from coeld.engine.model.native import check_preference, in_use
+from coeld.engine.parallel.rank import Rank
+from coeld.engine.serving.bench.measure import open_local
+from coeld.engine.serving.open_model import OpenModel
 from coeld.importing.formats.gguf import GgufFile
 from coeld.store.store import Store
 from lab.models import random_gguf

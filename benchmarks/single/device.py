@@ -15,7 +15,7 @@ from typing import Any
 import psutil
 
 from benchmarks.single import bench_engines
-from coeld.engine.native import check_preference
+from coeld.engine.model.native import check_preference
 from lab.daemons import driver
 from lab.daemons.driver import COELD, GRANITE, Device
 

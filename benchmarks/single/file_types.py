@@ -13,8 +13,8 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.single.arm_model import print_header
-from coeld.engine.bench.measure import logits_of
-from coeld.engine.open_model import OpenModel
+from coeld.engine.serving.bench.measure import logits_of
+from coeld.engine.serving.open_model import OpenModel
 from coeld.importing.formats.gguf import GgufFile
 from coeld.importing.importer import Precision
 from coeld.store.manifest import Manifest

@@ -22,12 +22,12 @@ from typing import NamedTuple
 import numpy as np
 from PIL import ImageChops, ImageDraw
 
-from coeld.engine.bench.measure import TokenCollector, finish, open_local
-from coeld.engine.open_model import OpenModel
-from coeld.engine.pruning.pruner import Pruner
-from coeld.engine.request import FRAMES_KL, Request
-from coeld.engine.text.prompts import prompt_for
-from coeld.engine.text.tokenizer import Context
+from coeld.engine.core.request import FRAMES_KL, Request
+from coeld.engine.serving.bench.measure import TokenCollector, finish, open_local
+from coeld.engine.serving.open_model import OpenModel
+from coeld.engine.serving.pruning.pruner import Pruner
+from coeld.engine.serving.text.prompts import prompt_for
+from coeld.engine.serving.text.tokenizer import Context
 from coeld.store.store import Store, default_store
 from coeld.wire.requests import GenerationRequest, Message
 from lab.daemons import driver

@@ -11,9 +11,9 @@ from random import Random
 import numpy as np
 from tokenizers import Tokenizer
 
-from coeld.engine.bench.measure import logits_of, open_local
-from coeld.engine.memory.page_format import PageFormat
-from coeld.engine.open_model import OpenModel
+from coeld.engine.model.kv_cache.page_format import PageFormat
+from coeld.engine.serving.bench.measure import logits_of, open_local
+from coeld.engine.serving.open_model import OpenModel
 from coeld.store.store import Store
 
 SCORED = 512

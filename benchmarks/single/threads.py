@@ -13,8 +13,8 @@ from statistics import median
 import numpy as np
 
 from benchmarks.distributed.swarm import resolve
-from coeld.engine.bench.measure import memory_mb_per_s, open_local, run_share
-from coeld.engine.native import check_preference, in_use, set_threads
+from coeld.engine.model.native import check_preference, in_use, set_threads
+from coeld.engine.serving.bench.measure import memory_mb_per_s, open_local, run_share
 from coeld.store.footprint import token_bytes
 from coeld.store.store import Store
 

@@ -21,9 +21,9 @@ from statistics import median
 
 from benchmarks.api import task_requests, tool_calls
 from benchmarks.distributed.pruning import alone, kept, lab_prefills, pruner_of
-from coeld.engine.bench.measure import TokenCollector, finish
-from coeld.engine.pruning.pruner import Pruner
-from coeld.engine.request import Request
+from coeld.engine.core.request import Request
+from coeld.engine.serving.bench.measure import TokenCollector, finish
+from coeld.engine.serving.pruning.pruner import Pruner
 from lab.daemons import driver
 from lab.engines.facts import lookups, right_answers, tool_arguments
 from lab.network import missing

@@ -50,7 +50,7 @@ Floats = NDArray[np.float64]
 
 
 class Levels(NamedTuple):
-    """Holds a number for each layer but the last, or none. See coeld.engine.batch.Pruning."""
+    """Holds a number for each layer but the last, or none. See coeld.engine.model.batch.Pruning."""
 
     experts: tuple[int, ...] = ()
     mixer_percents: tuple[int, ...] = ()

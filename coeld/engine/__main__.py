@@ -9,10 +9,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from coeld.engine.agent_link import AgentLink
-from coeld.engine.bench.threads import choose_threads
 from coeld.engine.process import Engine
-from coeld.engine.vision.images import Images
+from coeld.engine.serving.agent_link import AgentLink
+from coeld.engine.serving.vision.images import Images
+from coeld.engine.worker.threads import choose_threads
 from coeld.host.heap import keep_freed_buffers, use_one_heap
 from coeld.host.logs import configure_logging
 from coeld.wire.ipc.events import StartFailed

@@ -1,10 +1,10 @@
 """The engine process: it carries out the agent's commands and reports events (coeld.wire.ipc).
 
 The main thread reads the commands and hands them to the slot that they name, each of which holds
-one model (coeld.engine.slot). The maintenance thread frees memory and measures the kernels again.
-Each stage of a pipeline has a thread, and so has each connection from a peer. A bug in the main
-thread, the maintenance thread or a slot ends the process: the agent restarts it, and a half-working
-engine is worse than none.
+one model (coeld.engine.serving.slot). The maintenance thread frees memory and measures the kernels
+again. Each stage of a pipeline has a thread, and so has each connection from a peer. A bug in the
+main thread, the maintenance thread or a slot ends the process: the agent restarts it, and a
+half-working engine is worse than none.
 """
 
 import os
@@ -16,19 +16,19 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, assert_never
 
-from coeld.engine.activity import Activity
-from coeld.engine.agent_link import AgentLink
-from coeld.engine.bench.calibrate import KernelCalibration
-from coeld.engine.distributed.client import Peers
-from coeld.engine.distributed.paths import Paths
-from coeld.engine.distributed.server import PeerServer
-from coeld.engine.distributed.tls import TlsTrust
-from coeld.engine.embedding_worker import EmbeddingWorker
-from coeld.engine.memory import disk_cache
+from coeld.engine.model.activity import Activity
+from coeld.engine.model.kv_cache import disk_cache
+from coeld.engine.model.progress import PROGRESS, WatchedStore
 from coeld.engine.model.threads import use_threads
-from coeld.engine.open_model import OpenModel
-from coeld.engine.progress import PROGRESS, WatchedStore
-from coeld.engine.slot import EngineSlot, SlotServices
+from coeld.engine.parallel.transport.client import Peers
+from coeld.engine.parallel.transport.paths import Paths
+from coeld.engine.parallel.transport.server import PeerServer
+from coeld.engine.parallel.transport.tls import TlsTrust
+from coeld.engine.serving.agent_link import AgentLink
+from coeld.engine.serving.embedding_worker import EmbeddingWorker
+from coeld.engine.serving.open_model import OpenModel
+from coeld.engine.serving.slot import EngineSlot, SlotServices
+from coeld.engine.worker.calibrate import KernelCalibration
 from coeld.host.heap import give_memory_back, resident_bytes
 from coeld.ids import NodeId
 from coeld.wire.demand import SLOTS_MAX

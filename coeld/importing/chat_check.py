@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from hashlib import sha256
 from typing import Final
 
-from coeld.engine.text.tokenizer import GEMMA_ENDS
+from coeld.engine.serving.text.tokenizer import GEMMA_ENDS
 from coeld.importing.formats.checkpoint import Checkpoint
 from coeld.importing.formats.gguf import ROTATED
 from coeld.importing.formats.vocabulary import Vocabulary

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from coeld.engine.model.ggml_rows import block_size, decode_blocks
 from coeld.engine.model.ngram_rows import decode_rows
-from coeld.engine.ngrams.hashing import row_ids
-from coeld.engine.ngrams.reader import TableReader
+from coeld.engine.model.ngrams.hashing import row_ids
+from coeld.engine.model.ngrams.reader import TableReader
 from coeld.errors import BadChecksum, BadModelFile
 from coeld.importing.families.drawing import Blueprint
 from coeld.importing.formats import ggml_blocks

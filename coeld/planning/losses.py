@@ -3,7 +3,7 @@
 The pause is the call deadline, and then what the slowest survivor needs: it reads the weights that
 it has not in memory, and the KV copies that have spilled, from the same disk; and all compute the
 tokens without a copy again. Until the device is back, the survivors offload the experts that their
-larger KV caches displace (coeld.engine.memory.budget).
+larger KV caches displace (coeld.engine.serving.budget).
 """
 
 from collections.abc import Mapping

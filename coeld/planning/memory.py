@@ -3,7 +3,7 @@
 Weights come first, within their budget. The buffers of a batch and the KV cache take what is left
 of the device's memory: the reserve beside the budget, and what the weights leave of the budget. The
 copies of the KV cache that a standby keeps come last, and go to its disk if they do not fit. See
-coeld.engine.memory.budget.
+coeld.engine.serving.budget.
 """
 
 from bisect import bisect
@@ -25,7 +25,7 @@ from coeld.sizing.lot_sets import LotSet
 from coeld.wire.layout import StageBlocks, shares
 
 RECENT_CHECKPOINTS: Final = 6
-"""In a swarm, a request keeps up to this many more (coeld.engine.memory.checkpoints)."""
+"""In a swarm, a request keeps up to this many more (coeld.engine.model.kv_cache.checkpoints)."""
 
 
 class DeviceMemory(NamedTuple):

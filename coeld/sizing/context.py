@@ -50,7 +50,8 @@ class CacheShare(NamedTuple):
     """The cache has this precision. The sizes above are those of 16 bits."""
 
     def bytes(self, tokens: int) -> int:
-        """Count whole pages of the cache, as coeld.engine.memory.page_format lays them out."""
+        """Count whole pages of the cache, as coeld.engine.model.kv_cache.page_format lays them
+        out."""
         pages = -(-tokens // PAGE_TOKENS)
         window_pages = min(pages, -(-self.window_tokens // PAGE_TOKENS))
         counts = OS_PAGE_BYTES_MAX if self.per_token or self.per_window_token or self.state else 0

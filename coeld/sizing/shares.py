@@ -10,7 +10,7 @@ Attention with two KV heads would leave two of four ranks idle. Such a shard can
 Their ranks both keep its KV cache, and each computes the queries of half the tokens.
 
 An expert that several ranks hold goes, in every pass, to the one that is done first with it
-(coeld/engine/native/operators/experts.c).
+(coeld/engine/model/native/operators/experts.c).
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,7 @@
 """Describes a model's hashed n-gram embedding table (Qwen4) in its manifest.
 
-Each token selects one row for each head (coeld.engine.ngrams.hashing). The table is far larger than
-memory and is read at random, so it is stored in pages that can be verified one by one:
+Each token selects one row for each head (coeld.engine.model.ngrams.hashing). The table is far
+larger than memory and is read at random, so it is stored in pages that can be verified one by one:
 
     page   whole rows in a ggml type, zeros, and a little-endian crc32 of both, seeded with the
            page's number in the table

@@ -187,7 +187,7 @@ class Attention(Record, frozen=True, tag="gqa", omit_defaults=True):
 
 class DeltaNet(Record, frozen=True, tag="gated_delta_net", omit_defaults=True):
     """Describes a Gated DeltaNet (Yang et al., arXiv 2412.06464); see
-    coeld/engine/native/operators/delta_net.c.
+    coeld/engine/model/native/operators/delta_net.c.
 
     Value head j reads key head j % key_heads, as in GGUF files."""
 
@@ -207,7 +207,7 @@ class DeltaNet(Record, frozen=True, tag="gated_delta_net", omit_defaults=True):
 
 
 class ShortConv(Record, frozen=True, tag="short_conv"):
-    """Describes LFM2's gated convolution; see coeld/engine/native/operators/short_conv.c."""
+    """Describes LFM2's gated convolution; see coeld/engine/model/native/operators/short_conv.c."""
 
     channels: Count
     taps: Taps

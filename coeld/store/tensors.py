@@ -58,7 +58,7 @@ PARALLEL_NORMS: Final = (
     "shared_post_norm",
     "ffn_post_norm",
 )
-"""The order is that of coeld/engine/native/operators/post_norms.c."""
+"""The order is that of coeld/engine/model/native/operators/post_norms.c."""
 NGRAM_NORMS: Final = "ngram_key_norm", "ngram_query_norm", "ngram_conv_norm"
 HEAD_DIM_STEP: Final = 16
 """The attention kernel needs heads whose width is a multiple of this."""

@@ -3,7 +3,7 @@
     weight = (value * group scale + group minimum) * multiplier
 
 A value is a code of 1 to 8 bits minus the zero point, or the code's entry in a codebook. A format
-fixes these parameters; one kernel (coeld/engine/native/kernels/tiled.inc) serves all formats.
+fixes these parameters; one kernel (coeld/engine/model/native/kernels/tiled.inc) serves all formats.
 
 A matrix (N, K) is a uint8 tensor (ceil(N / 16), K / block, record bytes). A record is one block of
 a tile of 16 rows. Its fields (`TileFormat.fields`) interleave the rows, so that a SIMD lane is a

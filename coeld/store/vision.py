@@ -41,7 +41,7 @@ class Tower(Record, frozen=True, kw_only=True):
     tile's side and of an image's longer side."""
     bidirectional: bool = False
     rope_sections: tuple[Section, Section] = (0, 0)
-    """ImageSpan in coeld.engine.batch explains these."""
+    """ImageSpan in coeld.engine.model.batch explains these."""
 
     @property
     def step(self) -> int:

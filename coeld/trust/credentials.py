@@ -5,9 +5,9 @@ it, for the key pair that its id is made of. All TCP between devices is TLS 1.3 
 show one that this authority has signed: no other is trusted, nothing older is spoken, and a new key
 is a new authority. Certificates are good for ever, since small computers start in 1970.
 
-Python's `ssl` and the engine (coeld.engine.distributed.tls) load them from a file, which is kept in
-memory so that a device with a read-only disk can start and change its key. What a connection is for
-is agreed on within the handshake (ALPN).
+Python's `ssl` and the engine (coeld.engine.parallel.transport.tls) load them from a file, which is
+kept in memory so that a device with a read-only disk can start and change its key. What a
+connection is for is agreed on within the handshake (ALPN).
 """
 
 import contextlib

@@ -3,10 +3,10 @@
 The first byte decides where a connection goes:
 
     TLS             to the protocol that ALPN selects: control messages, weights or a path probe
-    DATA            to the engine, which does its own handshake (coeld.engine.distributed.tls)
-    JOIN            to the join handshake, for a device that has a code or a token
-    TABLE_EXCHANGE  to coeld.agent.joining.table_exchange, also with an older or newer key
-    BURST           nowhere: its bytes measure a path and are discarded
+    DATA            to the engine, which does its own handshake
+    (coeld.engine.parallel.transport.tls) JOIN            to the join handshake, for a device that
+    has a code or a token TABLE_EXCHANGE  to coeld.agent.joining.table_exchange, also with an older
+    or newer key BURST           nowhere: its bytes measure a path and are discarded
 
 Any other connection is closed. A connection is *pending* until it has been handed on. Each address
 may have only PENDING_PER_HOST_MAX of those, so a flood from one machine does not keep others out.

@@ -11,13 +11,16 @@ from coeld.errors import BadRequest
 from coeld.ui.arguments import store_of, threads_of
 
 if TYPE_CHECKING:
-    from coeld.engine.bench.gpu import BothSides
+    from coeld.engine.serving.bench.gpu import BothSides
 
 KINDS: Final = {"experts": "experts", "linear": "other matrices"}
 
 
 def run(arguments: argparse.Namespace) -> None:
-    from coeld.engine.bench import gpu, measure  # numpy and ONNX Runtime: only when measuring
+    from coeld.engine.serving.bench import (  # numpy and ONNX Runtime: only when measuring
+        gpu,
+        measure,
+    )
 
     if arguments.share > 1 or arguments.streams > 1:
         raise BadRequest("--gpu measures one request on one device: omit --share and --streams.")

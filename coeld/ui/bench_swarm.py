@@ -12,7 +12,8 @@ from typing import Any, Final
 
 from msgspec import to_builtins
 
-from coeld.engine.bench import calibrate, measure, prompts
+from coeld.engine.serving.bench import measure, prompts
+from coeld.engine.worker import calibrate
 from coeld.errors import NoModel
 from coeld.host.daemon_client import get_status, post_json
 from coeld.host.memory import default_budget_bytes, read_memory

@@ -11,7 +11,8 @@ from coeld.wire.requests import GenerationRequest, Message
 
 
 class RecallEntries(Struct, frozen=True):
-    """Holds entries of coeld.engine.conversations.recall, by the digest of their conversation."""
+    """Holds entries of coeld.engine.serving.conversations.recall, by the digest of their
+    conversation."""
 
     dates_s: dict[str, float] = {}
     spellings: dict[str, tuple[str, ...]] = {}

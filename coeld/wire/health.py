@@ -43,7 +43,7 @@ class Condition(StrEnum):
 
 
 class StepProgress(NamedTuple):
-    """Describes a running step of an engine; see coeld.engine.progress."""
+    """Describes a running step of an engine; see coeld.engine.model.progress."""
 
     id: int
     finished: int

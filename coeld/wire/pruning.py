@@ -12,8 +12,8 @@ _ByLayer = Annotated[tuple[Annotated[int, Meta(ge=0, le=255)], ...], Meta(max_le
 
 
 class Schedule(NamedTuple):
-    """Says how a prompt is pruned at one KL budget. coeld.engine.batch.Pruning explains the fields.
-    Schedules of an earlier release lack the last three."""
+    """Says how a prompt is pruned at one KL budget. coeld.engine.model.batch.Pruning explains the
+    fields. Schedules of an earlier release lack the last three."""
 
     kl_budget: Annotated[float, Meta(gt=0, le=1)]
     experts: _ByLayer

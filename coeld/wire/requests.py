@@ -4,8 +4,8 @@ An API (OpenAI's, Ollama's, …) turns a body into a `GenerationRequest`, and ea
 clients expect. An answer is `Admitted`, then any `PromptProgress`, then the model's output with
 `DecodeProgress` in between, then `Done`. An error is raised instead.
 
-To add a sampler option, give `GenerationRequest` and coeld.engine.sampler.Sampling a field of the
-same name, and parse it in coeld.agent.api.openai.request.
+To add a sampler option, give `GenerationRequest` and coeld.engine.core.sampler.Sampling a field of
+the same name, and parse it in coeld.agent.api.openai.request.
 """
 
 from typing import Annotated, Any, Final, Literal
@@ -179,7 +179,7 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     frequency_penalty: float | None = None
     presence_penalty: float | None = None
     penalty_window: int | None = None
-    """See coeld.engine.sampler.Sampling."""
+    """See coeld.engine.core.sampler.Sampling."""
     logit_bias: dict[int, float] = {}
     text_bias: dict[str, float] = {}
     """This works like `logit_bias`, on each token of each text."""

@@ -18,7 +18,7 @@ from typing import Any, Self
 
 from msgspec.structs import replace
 
-from coeld.engine.ort.cpu import memory_factor
+from coeld.engine.model.ort.cpu import memory_factor
 from coeld.store.encoders import Encoders
 from coeld.store.store import Store, default_store
 from coeld.trust import swarm_key
@@ -33,7 +33,7 @@ COELD = Path(sys.executable).with_name("coeld")
 MEASURE = """
 import sys
 from pathlib import Path
-from coeld.engine.bench.calibrate import conditions, measure
+from coeld.engine.worker.calibrate import conditions, measure
 from coeld.engine.model.threads import use_threads
 from coeld.host.small_files import write_cached
 threads = int(sys.argv[2])

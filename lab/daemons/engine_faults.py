@@ -62,12 +62,12 @@ def install(name: str) -> None:
         before(HttpConnection, "_connect", lambda *_: record("connected", "agent"))
     if "coeld.engine" not in sys.orig_argv:
         return
-    from coeld.engine.distributed.client import Peer
-    from coeld.engine.distributed.mesh import Mesh
-    from coeld.engine.distributed.rank import Rank
+    from coeld.engine.core.request import Request
+    from coeld.engine.core.scheduler import Scheduler
     from coeld.engine.model.runner import Runner
-    from coeld.engine.request import Request
-    from coeld.engine.scheduler import Scheduler
+    from coeld.engine.parallel.mesh import Mesh
+    from coeld.engine.parallel.rank import Rank
+    from coeld.engine.parallel.transport.client import Peer
 
     def delay(_scheduler: Scheduler) -> None:
         while (folder / "hang").exists():
@@ -92,7 +92,7 @@ def install(name: str) -> None:
 
 
 def _disturb_pass(folder: Path, batch) -> None:
-    from coeld.engine.progress import PROGRESS
+    from coeld.engine.model.progress import PROGRESS
 
     while (folder / "spin").exists():
         zlib.crc32(bytes(1 << 22))

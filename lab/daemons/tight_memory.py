@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from coeld.engine.memory.page_format import OS_PAGE, PageFormat
+from coeld.engine.model.kv_cache.page_format import OS_PAGE, PageFormat
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.sizing.facts import STATES_PER_REQUEST, buffer_bytes
 from coeld.store.manifest import Manifest
@@ -66,11 +66,10 @@ def leave_memory_for(devices: Sequence[TightDevice], manifest: Manifest, tokens:
 
 
 def install(name: str) -> None:
-    from coeld.engine import open_model
-    from coeld.engine.distributed.fetcher import PageFetch
-    from coeld.engine.memory import budget
-    from coeld.engine.offload import offloader
-    from coeld.engine.request import Request
+    from coeld.engine.core.request import Request
+    from coeld.engine.model.offload import offloader
+    from coeld.engine.parallel.kv_copies.fetcher import PageFetch
+    from coeld.engine.serving import budget, open_model
 
     folder, read_memory = Path(name), budget.read_memory
     share_memory, open_request, fill = open_model.share_memory, Request.open, PageFetch._fill

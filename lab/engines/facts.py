@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from coeld.engine.bench.measure import TokenCollector, finish
-from coeld.engine.open_model import OpenModel
-from coeld.engine.pruning.pruner import Pruner
-from coeld.engine.request import Request, Scoring
+from coeld.engine.core.request import Request, Scoring
+from coeld.engine.serving.bench.measure import TokenCollector, finish
+from coeld.engine.serving.open_model import OpenModel
+from coeld.engine.serving.pruning.pruner import Pruner
 from coeld.wire.requests import Tool
 from lab.engines.held_out import chat
 

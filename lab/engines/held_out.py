@@ -14,13 +14,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from coeld.engine.bench.measure import TokenCollector, finish
-from coeld.engine.open_model import OpenModel
-from coeld.engine.pruning.pruner import Pruner
-from coeld.engine.request import Request
-from coeld.engine.sampler import Sampler
-from coeld.engine.text.prompts import prompt_of
-from coeld.engine.text.tokenizer import ModelText
+from coeld.engine.core.request import Request
+from coeld.engine.core.sampler import Sampler
+from coeld.engine.serving.bench.measure import TokenCollector, finish
+from coeld.engine.serving.open_model import OpenModel
+from coeld.engine.serving.pruning.pruner import Pruner
+from coeld.engine.serving.text.prompts import prompt_of
+from coeld.engine.serving.text.tokenizer import ModelText
 from coeld.wire.requests import GenerationRequest, Message, Tool
 
 ANSWER_TOKENS, PROMPT_TOKENS, LOOKUP_TOKENS = 64, 512, 4000

@@ -5,7 +5,7 @@ import mailbox
 from random import Random
 from typing import NamedTuple
 
-from coeld.engine.text.tokenizer import ModelText
+from coeld.engine.serving.text.tokenizer import ModelText
 from lab.engines.facts import ROOMS, THINGS, Fact
 
 NAMED = """ferry: was christened, parrot: answers to, bakery: was founded by, violin: belongs to,

@@ -13,10 +13,10 @@ from unittest.mock import patch
 import numpy as np
 
 from coeld.compression.rows import LinkSpeed
-from coeld.engine.bench.measure import TokenCollector, finish
-from coeld.engine.distributed.connection import Connection
-from coeld.engine.open_model import OpenModel
-from coeld.engine.request import Request, Scoring
+from coeld.engine.core.request import Request, Scoring
+from coeld.engine.parallel.transport.connection import Connection
+from coeld.engine.serving.bench.measure import TokenCollector, finish
+from coeld.engine.serving.open_model import OpenModel
 from coeld.store.store import Store
 from lab.engines.layouts import Span
 from lab.engines.span_devices import DEADLINE_S, A, B, C, D, Device, table

@@ -7,12 +7,12 @@ from random import Random
 
 from msgspec.structs import replace
 
-from coeld.engine.bench.measure import TokenCollector
-from coeld.engine.distributed.client import Peers
-from coeld.engine.distributed.connection import Introduction
-from coeld.engine.distributed.server import PeerServer
-from coeld.engine.open_model import OpenModel
-from coeld.engine.request import Request
+from coeld.engine.core.request import Request
+from coeld.engine.parallel.transport.client import Peers
+from coeld.engine.parallel.transport.connection import Introduction
+from coeld.engine.parallel.transport.server import PeerServer
+from coeld.engine.serving.bench.measure import TokenCollector
+from coeld.engine.serving.open_model import OpenModel
 from coeld.ids import Lot, NodeId
 from coeld.wire.routes import RouteTable
 from lab import SWARM

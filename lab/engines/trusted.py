@@ -9,9 +9,9 @@ from pathlib import Path
 
 from starlette.applications import Starlette
 
-from coeld.engine.distributed.connection import Introduction
-from coeld.engine.distributed.server import PeerServer
-from coeld.engine.distributed.tls import TlsTrust
+from coeld.engine.parallel.transport.connection import Introduction
+from coeld.engine.parallel.transport.server import PeerServer
+from coeld.engine.parallel.transport.tls import TlsTrust
 from coeld.host.state_dir import Identity, next_identity
 from coeld.trust.credentials import Credentials
 from coeld.trust.listener import SwarmListener

@@ -7,12 +7,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
-from coeld.engine.batch import ImageSpan
-from coeld.engine.memory.page_format import kv_bytes
 from coeld.engine.model import graphs
 from coeld.engine.model.balance import key_balance
+from coeld.engine.model.batch import ImageSpan
+from coeld.engine.model.kv_cache.page_format import kv_bytes
+from coeld.engine.model.native import structs
 from coeld.engine.model.weights import Weights
-from coeld.engine.native import structs
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.shape import Attention, Rope, Shape, mixer_matrices
 

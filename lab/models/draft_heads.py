@@ -5,8 +5,8 @@ from pathlib import Path
 from random import Random
 
 from coeld.compression.rows import Rows
-from coeld.engine.drafter import Drafter
-from coeld.engine.model.draft_head import HeadRunner
+from coeld.engine.core.drafter import Drafter
+from coeld.engine.parallel.draft_head import HeadRunner
 
 WITH_HEADS = ("qwen3_5", "qwen3_5_moe", "qwen3_next", "qwen4_moe")
 GOLDEN = Path(__file__).parents[2] / "tests/golden/draft_heads.npz"

@@ -7,10 +7,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from types import SimpleNamespace
 
-from coeld.engine.distributed.board import RouteBoard
-from coeld.engine.distributed.client import DOUBT_S, PING_IDLE_S
-from coeld.engine.distributed.router import Router
-from coeld.engine.progress import StepCounter
+from coeld.engine.model.progress import StepCounter
+from coeld.engine.parallel.router import Router
+from coeld.engine.parallel.transport.board import RouteBoard
+from coeld.engine.parallel.transport.client import DOUBT_S, PING_IDLE_S
 from coeld.errors import (
     CoeldError,
     Diverged,

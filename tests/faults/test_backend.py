@@ -14,7 +14,7 @@ BROKEN_KERNELS = """
 import sys
 if "coeld.engine" in sys.orig_argv:
     from coeld.engine.model.graphs import Graph
-    from coeld.engine.native import in_use
+    from coeld.engine.model.native import in_use
     run = Graph.run
     Graph.run = lambda *arguments: run(*arguments) * (1 if in_use() == "plain" else -1)
 """

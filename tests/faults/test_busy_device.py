@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from coeld.engine.bench.work_speed import STALE_S
+from coeld.engine.model.work_speed import STALE_S
 from coeld.ui.cli import main
 from lab.daemons.busy import pinned_pair
 from lab.daemons.group import Chat

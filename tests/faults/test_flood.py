@@ -18,9 +18,9 @@ import numpy as np
 import psutil
 import pytest
 
-from coeld.engine.batch import PRIVATE, Batch, Opening, Segment
-from coeld.engine.distributed import frames
-from coeld.engine.distributed.frames import HEADER, NUMERICS, VERSION, FrameKind
+from coeld.engine.model.batch import PRIVATE, Batch, Opening, Segment
+from coeld.engine.parallel.transport import frames
+from coeld.engine.parallel.transport.frames import HEADER, NUMERICS, VERSION, FrameKind
 from coeld.store.store import Store
 from coeld.wire.layout import Block
 from lab.daemons import driver

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from coeld.engine.conversations.recall import Recall
+from coeld.engine.serving.conversations.recall import Recall
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.wire.conversations import digests

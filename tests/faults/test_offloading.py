@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from coeld.engine.offload.offloader import SAMPLE_PASSES
+from coeld.engine.model.offload.offloader import SAMPLE_PASSES
 from coeld.store.store import Store
 from lab.daemons import driver
 from lab.daemons.driver import COELD, UnixConnection
@@ -40,7 +40,8 @@ def settled(devices: list[driver.Device]) -> list[driver.Device]:
 
 def test_bench_counts_only_the_weights_in_memory_as_resident() -> None:
     program = (
-        "import functools; from coeld.engine.bench import measure; from coeld.ui.cli import main;"
+        "import functools; from coeld.engine.serving.bench import measure;"
+        "from coeld.ui.cli import main;"
         "measure._open = functools.partial(measure._open, budget_bytes=100_000_000); main()"
     )
     words = f"bench {REAL_MODEL} --prompt-tokens 8 --gen-tokens 4 --repeats 1 --threads 1".split()

@@ -16,7 +16,7 @@ SITECUSTOMIZE = """
 import pathlib, sys, threading
 
 if "coeld.engine" in sys.orig_argv:
-    from coeld.engine.distributed.copy_session import CopyService
+    from coeld.engine.parallel.kv_copies.copy_session import CopyService
 
     handle, stuck = CopyService.handle, pathlib.Path(__file__).with_name("stuck")
 

@@ -5,9 +5,9 @@ from contextlib import ExitStack, closing
 import numpy as np
 import pytest
 
-from coeld.engine.batch import Pruning, RowCount
-from coeld.engine.bench.measure import TokenCollector, finish
-from coeld.engine.request import Scoring
+from coeld.engine.core.request import Scoring
+from coeld.engine.model.batch import Pruning, RowCount
+from coeld.engine.serving.bench.measure import TokenCollector, finish
 from coeld.store.store import Store
 from lab.engines.span_devices import CHAIN, A, B, C, D, Device, copied, gathered, routed
 from lab.models.importing import import_file

@@ -11,14 +11,14 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from coeld.engine.batch import Pruning, RowCount
-from coeld.engine.bench.measure import logits_of
+from coeld.engine.model.batch import Pruning, RowCount
 from coeld.engine.model.experts import LotsDamaged
 from coeld.engine.model.graphs import some_experts
+from coeld.engine.model.native.sessions import CpuSession, OnnxRuntimeError
+from coeld.engine.model.ort import cpu
 from coeld.engine.model.weights import Weights
-from coeld.engine.native.sessions import CpuSession, OnnxRuntimeError
-from coeld.engine.open_model import OpenModel
-from coeld.engine.ort import cpu
+from coeld.engine.serving.bench.measure import logits_of
+from coeld.engine.serving.open_model import OpenModel
 from coeld.ids import Lot
 from coeld.importing.importer import Precision
 from coeld.store import slices

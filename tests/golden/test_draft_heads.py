@@ -8,11 +8,11 @@ import gguf
 import numpy as np
 import pytest
 
-from coeld.engine import drafter
-from coeld.engine.bench.measure import TokenCollector, finish
-from coeld.engine.open_model import OpenModel
-from coeld.engine.request import Request, Scoring
-from coeld.engine.sampler import Sampler, Sampling
+from coeld.engine.core import drafter
+from coeld.engine.core.request import Request, Scoring
+from coeld.engine.core.sampler import Sampler, Sampling
+from coeld.engine.serving.bench.measure import TokenCollector, finish
+from coeld.engine.serving.open_model import OpenModel
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from lab.engines.layouts import Span

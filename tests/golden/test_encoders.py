@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from coeld.engine.encoder import Encoder
+from coeld.engine.worker.encoder import Encoder
 from coeld.errors import BadRequest, ContextTooLong
 from coeld.store.encoders import Encoders
 from coeld.store.store import Store, default_store

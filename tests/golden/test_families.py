@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from coeld.engine.bench.measure import logits_of
-from coeld.engine.open_model import OpenModel
+from coeld.engine.serving.bench.measure import logits_of
+from coeld.engine.serving.open_model import OpenModel
 from coeld.importing.importer import Precision
 from coeld.store.store import Store
 from lab.models.importing import import_file

@@ -14,14 +14,14 @@ import numpy as np
 import psutil
 import pytest
 
-from coeld.engine import native
-from coeld.engine.batch import RowCount
-from coeld.engine.bench.gpu import force_gpu
-from coeld.engine.bench.measure import compare, logits_of
-from coeld.engine.open_model import OpenModel
-from coeld.engine.ort import accelerator, executor, units
-from coeld.engine.ort.client import Client
-from coeld.engine.ort.providers import WEBGPU
+from coeld.engine.model import native
+from coeld.engine.model.batch import RowCount
+from coeld.engine.model.ort import accelerator, executor, units
+from coeld.engine.model.ort.client import Client
+from coeld.engine.model.ort.providers import WEBGPU
+from coeld.engine.serving.bench.gpu import force_gpu
+from coeld.engine.serving.bench.measure import compare, logits_of
+from coeld.engine.serving.open_model import OpenModel
 from coeld.host.memory import read_memory
 from coeld.importing.importer import Precision
 from coeld.store import slices

@@ -6,10 +6,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from coeld.engine.bench.gpu import force_gpu
-from coeld.engine.bench.measure import logits_of
-from coeld.engine.open_model import OpenModel
-from coeld.engine.ort.providers import CPU, CUDA
+from coeld.engine.model.ort.providers import CPU, CUDA
+from coeld.engine.serving.bench.gpu import force_gpu
+from coeld.engine.serving.bench.measure import logits_of
+from coeld.engine.serving.open_model import OpenModel
 from coeld.store.store import Store
 from tests.conftest import GRANITE
 

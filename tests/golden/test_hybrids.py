@@ -7,9 +7,9 @@ import gguf
 import numpy as np
 import pytest
 
-from coeld.engine import native
-from coeld.engine.bench.measure import logits_of
-from coeld.engine.open_model import OpenModel
+from coeld.engine.model import native
+from coeld.engine.serving.bench.measure import logits_of
+from coeld.engine.serving.open_model import OpenModel
 from coeld.importing.families import blueprint
 from coeld.importing.formats.hf_folder import HfFolder
 from coeld.importing.importer import Precision

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from coeld.engine.bench.measure import logits_of
+from coeld.engine.serving.bench.measure import logits_of
 from coeld.store.store import Store
 from lab.engines.span_devices import A, B, Device, gathered
 from lab.models.importing import import_file

@@ -6,8 +6,8 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from coeld.engine.batch import Pruning, RowCount
-from coeld.engine.native.sessions import CpuSession
+from coeld.engine.model.batch import Pruning, RowCount
+from coeld.engine.model.native.sessions import CpuSession
 from coeld.importing import importer
 from coeld.importing.formats.gguf import GgufFile
 from coeld.importing.importer import Precision

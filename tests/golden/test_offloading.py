@@ -10,12 +10,12 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from coeld.engine.bench.measure import logits_of
 from coeld.engine.model.experts import LotsDamaged
-from coeld.engine.offload import read_queue, reader
-from coeld.engine.offload.offloader import SAMPLE_PASSES, UNLIMITED
-from coeld.engine.offload.read_queue import ReadQueue
-from coeld.engine.open_model import OpenModel
+from coeld.engine.model.offload import read_queue, reader
+from coeld.engine.model.offload.offloader import SAMPLE_PASSES, UNLIMITED
+from coeld.engine.model.offload.read_queue import ReadQueue
+from coeld.engine.serving.bench.measure import logits_of
+from coeld.engine.serving.open_model import OpenModel
 from coeld.errors import NotCovered
 from coeld.ids import Lot
 from coeld.store import slices

@@ -6,12 +6,12 @@ from functools import cache, partial
 import numpy as np
 import pytest
 
-from coeld.engine import native
-from coeld.engine.batch import FUSION_TOKENS, UNPRUNED, Pruning, RowCount
-from coeld.engine.bench.measure import TokenCollector, finish
+from coeld.engine.core.request import Scoring
+from coeld.engine.model import native
+from coeld.engine.model.batch import FUSION_TOKENS, UNPRUNED, Pruning, RowCount
 from coeld.engine.model.graphs import some_experts
-from coeld.engine.native import structs
-from coeld.engine.request import Scoring
+from coeld.engine.model.native import structs
+from coeld.engine.serving.bench.measure import TokenCollector, finish
 from coeld.ids import Lot
 from coeld.importing.importer import Precision
 from coeld.store.shape import Attention
@@ -21,7 +21,7 @@ from lab.models import tiny_checkpoints
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import HYBRIDS, golden_tokens, write_hybrid
 from tests.golden.test_offloading import manifest_of, opened
-from tests.unit.engine.native.test_native import KERNELS
+from tests.unit.engine.model.native.test_native import KERNELS
 
 TOKENS = golden_tokens().tolist()
 NAMES = "olmoe", "qwen2_moe", "qwen3_next", "lfm2_moe", "gemma4", "qwen4_moe"

@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 from huggingface_hub import constants
 
-from coeld.engine.bench.measure import logits_of
+from coeld.engine.serving.bench.measure import logits_of
 from coeld.importing.formats.gguf import TABLE
 from coeld.importing.importer import Precision
 from coeld.store.store import Store

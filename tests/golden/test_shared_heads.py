@@ -5,7 +5,7 @@ from contextlib import ExitStack, closing
 import numpy as np
 import pytest
 
-from coeld.engine.bench.measure import logits_of
+from coeld.engine.serving.bench.measure import logits_of
 from coeld.importing.importer import Precision
 from coeld.sizing.context import cache_share
 from coeld.store.store import Store

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from coeld.engine.bench.measure import logits_of
+from coeld.engine.serving.bench.measure import logits_of
 from coeld.errors import BadModelFile
 from coeld.importing.encoders.encoder_import import open_local
 from coeld.importing.families import blueprint

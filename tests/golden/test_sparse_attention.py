@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from coeld.engine.bench.measure import logits_of
+from coeld.engine.serving.bench.measure import logits_of
 from coeld.store.store import Store
 from lab.engines.layouts import Span
 from lab.engines.span_devices import CHAIN, A, B, C, D, Device, copied, gathered, routed

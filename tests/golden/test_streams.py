@@ -5,18 +5,18 @@ from contextlib import ExitStack, closing
 import numpy as np
 import pytest
 
-from coeld.engine.batch import Pruning
-from coeld.engine.bench.measure import TokenCollector, finish, logits_of
-from coeld.engine.distributed import rank
-from coeld.engine.distributed.micro_batches import halves
-from coeld.engine.request import Scoring
+from coeld.engine.core.request import Scoring
+from coeld.engine.model.batch import Pruning
+from coeld.engine.parallel import rank
+from coeld.engine.parallel.micro_batches import halves
+from coeld.engine.serving.bench.measure import TokenCollector, finish, logits_of
 from coeld.store.store import Store
 from lab.engines.layouts import Span
 from lab.engines.span_devices import HIGH, LOTS, LOW, A, B, C, D, Device, copied, gathered, routed
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import golden_tokens, write_hybrid
 from tests.golden.test_families import log_softmax
-from tests.unit.engine.test_scheduler import Recording
+from tests.unit.engine.core.test_scheduler import Recording
 
 TOKENS = golden_tokens().tolist()
 

@@ -8,8 +8,8 @@ import numpy as np
 import onnxruntime as ort
 import pytest
 
-from coeld.engine.bench.measure import logits_of
-from coeld.engine.open_model import OpenModel
+from coeld.engine.serving.bench.measure import logits_of
+from coeld.engine.serving.open_model import OpenModel
 from coeld.errors import BadModelFile
 from coeld.importing.encoders.encoder_import import open_local
 from coeld.importing.families import blueprint

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from coeld.engine.answer import request_for
-from coeld.engine.open_model import OpenModel
-from coeld.engine.pass_times import PassTimes
+from coeld.engine.core.pass_times import PassTimes
+from coeld.engine.serving.answer import request_for
+from coeld.engine.serving.open_model import OpenModel
 from coeld.wire.requests import Call, GenerationRequest, Message, Tool
 from tests.conftest import GRANITE
 from tests.harness.chat_models import CONTEXT, CollectedAnswer
@@ -83,7 +83,7 @@ def test_drafts_from_the_grammar_are_accepted_and_change_nothing(ask, model, mon
     plain = ask("What time is it in Lima?", **fields)
     monkeypatch.setattr(model.scheduler, "speculate", True)
     monkeypatch.setattr(PassTimes, "record", lambda *_: None)
-    monkeypatch.setattr("coeld.engine.speculation.prompt_lookup", lambda *_: [])
+    monkeypatch.setattr("coeld.engine.core.speculation.prompt_lookup", lambda *_: [])
     drafted = ask("What time is it in Lima?", **fields)
     assert drafted.calls == plain.calls == [("get_time", {"city": "Lima"})]
     split = drafted.done["decode_split"]

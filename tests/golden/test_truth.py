@@ -10,11 +10,11 @@ import pytest
 from huggingface_hub import snapshot_download
 from msgspec.structs import replace
 
-from coeld.engine.bench.measure import logits_of, perplexity
-from coeld.engine.distributed.client import Peers
-from coeld.engine.distributed.connection import Introduction
-from coeld.engine.open_model import ALONE as ME
-from coeld.engine.open_model import OpenModel
+from coeld.engine.parallel.transport.client import Peers
+from coeld.engine.parallel.transport.connection import Introduction
+from coeld.engine.serving.bench.measure import logits_of, perplexity
+from coeld.engine.serving.open_model import ALONE as ME
+from coeld.engine.serving.open_model import OpenModel
 from coeld.errors import BadRequest
 from coeld.ids import Lot, NodeId
 from coeld.importing.sources.catalogue import lookup

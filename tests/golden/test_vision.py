@@ -6,17 +6,17 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from coeld.engine.bench.measure import TokenCollector, finish
-from coeld.engine.encoder import open_graph
-from coeld.engine.open_model import OpenModel
-from coeld.engine.request import Request, Scoring
-from coeld.engine.sampler import Sampler
-from coeld.engine.text.prompts import prompt_for
-from coeld.engine.text.tokenizer import Context
-from coeld.engine.vision.clip_graph import clip_inputs
-from coeld.engine.vision.clips import Clip
-from coeld.engine.vision.encoder import VisionEncoder
-from coeld.engine.vision.images import ImageFile
+from coeld.engine.core.request import Request, Scoring
+from coeld.engine.core.sampler import Sampler
+from coeld.engine.serving.bench.measure import TokenCollector, finish
+from coeld.engine.serving.open_model import OpenModel
+from coeld.engine.serving.text.prompts import prompt_for
+from coeld.engine.serving.text.tokenizer import Context
+from coeld.engine.serving.vision.clip_graph import clip_inputs
+from coeld.engine.serving.vision.clips import Clip
+from coeld.engine.serving.vision.encoder import VisionEncoder
+from coeld.engine.serving.vision.images import ImageFile
+from coeld.engine.worker.encoder import open_graph
 from coeld.importing.encoders.vision_import import VisionImport
 from coeld.importing.families import blueprint
 from coeld.importing.formats.hf_folder import HfFolder

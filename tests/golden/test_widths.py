@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 from msgspec import structs
 
-from coeld.engine.bench.measure import logits_of
 from coeld.engine.model.graphs import some_experts
-from coeld.engine.native.sessions import CpuSession
-from coeld.engine.open_model import OpenModel
+from coeld.engine.model.native.sessions import CpuSession
+from coeld.engine.serving.bench.measure import logits_of
+from coeld.engine.serving.open_model import OpenModel
 from coeld.ids import Lot
 from coeld.importing.formats.gguf import GgufFile
 from coeld.importing.quantize.precision import Precision, plan_import

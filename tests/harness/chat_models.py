@@ -10,8 +10,8 @@ import numpy as np
 from msgspec.structs import replace
 from tokenizers import AddedToken, Tokenizer
 
-from coeld.engine.answer import request_for
-from coeld.engine.text.tokenizer import Context, ModelText
+from coeld.engine.serving.answer import request_for
+from coeld.engine.serving.text.tokenizer import Context, ModelText
 from coeld.store.store import Store
 from coeld.wire import requests
 from coeld.wire.ipc.events import Payload

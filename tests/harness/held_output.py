@@ -29,7 +29,7 @@ def prepare(folder: Path) -> Path:
 
 def install(flag: str) -> None:
     """A forwarded answer is held between a token's text and its TokensSent, the worst place."""
-    from coeld.engine.replies import Reply
+    from coeld.engine.serving.replies import Reply
     from coeld.wire.requests import TextDelta, TokensSent
 
     send, lock = Reply.send, threading.Lock()

@@ -7,7 +7,7 @@ import gguf
 import numpy as np
 
 from coeld.engine.model.ngram_rows import decode_rows
-from coeld.engine.ngrams.reader import TableReader
+from coeld.engine.model.ngrams.reader import TableReader
 from coeld.importing.formats.checkpoint import Checkpoint
 from coeld.importing.formats.gguf import GgufFile
 from coeld.importing.importer import Precision

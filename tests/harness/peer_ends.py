@@ -5,11 +5,11 @@ import socket
 
 import numpy as np
 
-from coeld.engine.batch import Batch, Segment
-from coeld.engine.distributed import frames
-from coeld.engine.distributed.client import Peers
-from coeld.engine.distributed.connection import Introduction
-from coeld.engine.distributed.server import PeerServer
+from coeld.engine.model.batch import Batch, Segment
+from coeld.engine.parallel.transport import frames
+from coeld.engine.parallel.transport.client import Peers
+from coeld.engine.parallel.transport.connection import Introduction
+from coeld.engine.parallel.transport.server import PeerServer
 from coeld.errors import PeerRefused
 from coeld.ids import ModelHash, NodeId
 from coeld.wire.routes import RouteTable

@@ -15,7 +15,7 @@ PREVIOUS = "d1d38b56"
 def source_of(commit: str) -> Path:
     """Returns the source of a commit with its kernels, which are built once."""
     tree = ROOT / f".demo/source-{commit}"
-    if not (tree / "coeld/engine/native/_kernels.so").exists():
+    if not any(tree.glob("coeld/**/_kernels.so")):
         archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True)
         if archive.returncode:
             pytest.skip(f"this clone has no {commit}: git fetch --unshallow")

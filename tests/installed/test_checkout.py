@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.engine import native
+from coeld.engine.model import native
 from lab.installing.machine import ROOT
 
 VARIANTS = "vnni", "avx512", "avxvnni", "avx2", "dotprod", "neon"

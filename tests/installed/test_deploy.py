@@ -25,7 +25,7 @@ QUESTION = json.dumps({"prompt": "The capital of France is", "temperature": 0, "
 TIMEOUTS = "--connect-timeout", "2", "--max-time", "10"
 SETTINGS = (ROOT / "deploy/agent.toml").read_text() + "threads = 1\n"
 DEPLOYED = f"{SETTINGS}[memory]\nbudget_mb = 1000\n"
-BROKEN_ENGINE = {"coeld/engine/request.py": "\ndel Request.consume\n"}
+BROKEN_ENGINE = {"coeld/engine/core/request.py": "\ndel Request.consume\n"}
 """This release starts, joins and loads its model, but fails at its first token."""
 
 

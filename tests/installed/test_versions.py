@@ -79,4 +79,6 @@ def test_an_archive_unpacked_over_a_younger_build_is_built_anew(project: Path) -
         shell(project.parent, f"{sys.executable} -m pip wheel -q --no-deps ./archive")
     with ZipFile(max(project.parent.glob("*.whl"))) as wheel:
         assert Version(wheel.read("coeld/VERSION").decode()) == version(project)
-        assert ctypes.CDLL(wheel.extract("coeld/engine/native/_kernels.so", project)).day() == 3
+        assert (
+            ctypes.CDLL(wheel.extract("coeld/engine/model/native/_kernels.so", project)).day() == 3
+        )

@@ -6,7 +6,7 @@
 #include <sys/mman.h>
 #include <sys/socket.h>
 
-#include "../../coeld/engine/native/allreduce/preload.h"
+#include "../../coeld/engine/model/native/allreduce/preload.h"
 
 enum { VALUES = 256, ROOM = 1 << 16, WEIGHTS_BYTES = 1 << 20, PIECE_BYTES = 5000, EXCHANGES = 5 };
 

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-import coeld.engine.native
+import coeld.engine.model.native
 
-KERNELS = Path(coeld.engine.native.__file__).with_name("kernels")
+KERNELS = Path(coeld.engine.model.native.__file__).with_name("kernels")
 OPERATORS = KERNELS.with_name("operators")
 FORMS = Path(__file__).parent / "forms.c"
 MIXERS = FORMS.with_name("mixers.c"), OPERATORS / "delta_net.c", OPERATORS / "short_conv.c"
@@ -84,7 +84,7 @@ def run(*command: str | Path) -> str:
 
 def test_this_processor(tmp_path) -> None:
     """The kernels as they are installed."""
-    program, kernels = tmp_path / "forms", coeld.engine.native.library()
+    program, kernels = tmp_path / "forms", coeld.engine.model.native.library()
     subprocess.run(["gcc", *FLAGS, FORMS, kernels, "-o", program, "-lm"], check=True)
     found = run(program)
     assert platform.machine() not in ("x86_64", "aarch64") or "0 of 956 forms differ" in found
@@ -96,7 +96,7 @@ def checksums(printed: str) -> dict[str, str]:
 
 @pytest.fixture
 def mixers_here(tmp_path) -> dict[str, str]:
-    program, kernels = tmp_path / "mixers", coeld.engine.native.library()
+    program, kernels = tmp_path / "mixers", coeld.engine.model.native.library()
     subprocess.run(["gcc", *FLAGS, *MIXERS, kernels, "-o", program, "-lm"], check=True)
     return checksums(run(program))
 
@@ -126,7 +126,7 @@ def test_vnni_kernels_at_their_full_width(tmp_path) -> None:
     names = "".join(f"#define _mm{n}_dpbusd_epi32 emulated_mm{n}\n" for n in (256, 512))
     at = source.index("#define DOT")
     (tmp_path / "vnni.c").write_text(source[:at] + DPBUSD_WITHOUT_VNNI + names + source[at:])
-    program, kernels = tmp_path / "forms", coeld.engine.native.library()
+    program, kernels = tmp_path / "forms", coeld.engine.model.native.library()
     run("gcc", *FLAGS, FORMS, tmp_path / "vnni.c", kernels, "-o", program, "-lm")
     assert run(program).startswith("vnni: 0 of 956")
 

@@ -9,7 +9,7 @@ from random import Random
 import numpy as np
 import pytest
 
-from coeld.engine.native import library, set_threads
+from coeld.engine.model.native import library, set_threads
 
 BLOCK, ROOM = 128, 1 << 19
 KERNELS = ctypes.CDLL(library())

@@ -11,7 +11,7 @@ from tests.native.test_forms import FLAGS, OPERATORS
 HANG_S = 60
 AFTER_A_PRODUCT = """
 import time, psutil
-from coeld.engine.bench.timing import MAKERS
+from coeld.engine.worker.timing import MAKERS
 from coeld.engine.model.threads import use_threads
 use_threads(3)
 MAKERS["experts"]()(1)
@@ -23,7 +23,7 @@ print(len(workers))
 """
 NEW_THREADS = """
 import psutil
-from coeld.engine.bench.timing import _as_session, _layer
+from coeld.engine.worker.timing import _as_session, _layer
 from coeld.engine.model.threads import pooled_options, use_threads
 before = psutil.Process().num_threads()
 use_threads(3)

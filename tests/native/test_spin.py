@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.engine.native.structs import Fault
+from coeld.engine.model.native.structs import Fault
 from tests.native.test_forms import OPERATORS
 from tests.native.test_pool import numbers
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.engine.native import library
+from coeld.engine.model.native import library
 from tests.native.test_forms import FLAGS, run
 
 Division = dict[int, tuple[int, ...]]

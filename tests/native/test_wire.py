@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-FOLDER = Path(__file__).parents[2] / "coeld/engine/native/allreduce"
+FOLDER = Path(__file__).parents[2] / "coeld/engine/model/native/allreduce"
 WIRE, SEAL = ((FOLDER / name).read_text() for name in ("wire.c", "seal.c"))
 HEADERS = "".join(f"#include <openssl/{name}.h>\n" for name in ("err", "evp", "ssl", "x509"))
 POINTEES = {

@@ -7,8 +7,8 @@ from random import Random
 
 from msgspec import structs
 
-from coeld.engine import native
-from coeld.engine.sampler import Sampler
+from coeld.engine.core.sampler import Sampler
+from coeld.engine.model import native
 from coeld.store.store import Store
 from lab.engines import trusted
 from lab.engines.span_devices import DEADLINE_S, Device, following, random_tokens, table

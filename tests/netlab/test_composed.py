@@ -2,8 +2,8 @@
 
 import pytest
 
-from coeld.engine.bench.measure import run_share
-from coeld.engine.open_model import OpenModel
+from coeld.engine.serving.bench.measure import run_share
+from coeld.engine.serving.open_model import OpenModel
 from coeld.sizing.facts import SUM_BITS
 from coeld.swarm.deployment.cost import CostModel
 from coeld.swarm.deployment.fleet import Fleet, FleetDevice

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from coeld.engine.distributed.client import Peers
+from coeld.engine.parallel.transport.client import Peers
 from coeld.errors import PeerSlow
 from coeld.store.store import Store
 from coeld.swarm.deployment.fleet import FAST_LINK_US

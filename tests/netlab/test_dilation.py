@@ -122,7 +122,8 @@ def test_reads_are_no_faster_than_the_disk(lab: Lab, tmp_path: Path, asynchronou
     setup, code = f"file = os.open('{path}', os.O_RDONLY)", f"os.read(file, {size})"
     if asynchronous:
         setup += (
-            f"; sys.path = {sys.path}; import mmap; from coeld.engine.offload.read_queue import *"
+            f"; sys.path = {sys.path}; import mmap"
+            "; from coeld.engine.model.offload.read_queue import *"
         )
         setup += f"; queue, buffer = ReadQueue(), mmap.mmap(-1, {size})"
         code = f"queue.submit(7, file, buffer, Extents([(0, {size})]))"

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from coeld.agent.forwarding.choice import candidates
-from coeld.engine.bench.work_speed import SAMPLE_NS, WorkSpeed
+from coeld.engine.model.work_speed import SAMPLE_NS, WorkSpeed
 from coeld.host.cpu.contention import RunnableTime
 from coeld.sizing.facts import FULL_PACE, CoreShare, Pace
 from coeld.swarm.auction_status import describe_auction

@@ -1,1 +1,1 @@
-"""Holds weights in memory, and the graphs that compute with them."""
+"""The lowest layer: computes on this device, with its kernels, weights, KV cache and offloading."""

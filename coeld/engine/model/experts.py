@@ -1,5 +1,5 @@
 """Keeps the lots this device holds: experts, and what they carry (coeld.sizing.shares). An
-offloaded lot has only the latter in memory (coeld.engine.offload).
+offloaded lot has only the latter in memory (coeld.engine.model.offload).
 
 What is held is a value with tables of addresses; when a lot comes or goes, there is another. A pass
 keeps the one that it began with, and with it the weights. Threads: the loader changes the set, the
@@ -16,11 +16,11 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from coeld.engine.model.graphs import Table, expert_rows, part_row
+from coeld.engine.model.native.structs import PART_FIELDS
 from coeld.engine.model.requantize import requantize
 from coeld.engine.model.shards import Carried, carried_by
 from coeld.engine.model.verification import Probe, expert_probes, trunk_probes
 from coeld.engine.model.weights import Cut, WeightMemory, Weights, never, side_by_side
-from coeld.engine.native.structs import PART_FIELDS
 from coeld.errors import BadChecksum
 from coeld.host.heap import mapping_large_buffers
 from coeld.ids import Lot

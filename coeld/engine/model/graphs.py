@@ -13,9 +13,9 @@ from msgspec.structs import asdict
 from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
+from coeld.engine.model.native import function, structs
 from coeld.engine.model.streams import ngram_layer, stream_gates
 from coeld.engine.model.weights import Weights
-from coeld.engine.native import function, structs
 from coeld.store.manifest import Manifest
 from coeld.store.shape import (
     RATES,

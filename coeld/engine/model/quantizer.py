@@ -13,7 +13,7 @@ fixed order.
 import numpy as np
 
 from coeld.compression.weights import STEPS, WIDTHS, Bytes, Floats, pack
-from coeld.engine.native import search_scales
+from coeld.engine.model.native import search_scales
 from coeld.errors import UnsupportedModel
 from coeld.store import tiles
 from coeld.store.tile_formats import RUN, TILE_FORMATS

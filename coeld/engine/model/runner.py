@@ -17,10 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
-from coeld.engine.batch import POSITION_MAX
-from coeld.engine.bench.work_speed import WorkSpeed
-from coeld.engine.memory.page import sparse_array
 from coeld.engine.model.balance import key_balance
+from coeld.engine.model.batch import POSITION_MAX
 from coeld.engine.model.graphs import (
     STEP,
     STEP_FLOAT32,
@@ -29,9 +27,11 @@ from coeld.engine.model.graphs import (
     layers_graph,
     mixing_graph,
 )
+from coeld.engine.model.kv_cache.page import sparse_array
+from coeld.engine.model.native import function, structs
 from coeld.engine.model.streams import by_stream
 from coeld.engine.model.weights import Weights
-from coeld.engine.native import function, structs
+from coeld.engine.model.work_speed import WorkSpeed
 from coeld.store.manifest import Manifest
 from coeld.store.shape import SHARDED, Attention
 from coeld.store.store import Store

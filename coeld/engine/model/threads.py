@@ -6,7 +6,7 @@ from typing import Final
 
 import onnxruntime as ort
 
-from coeld.engine.native import set_threads
+from coeld.engine.model.native import set_threads
 
 _count = 1
 _starting: Final = threading.Lock()

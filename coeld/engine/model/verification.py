@@ -9,9 +9,9 @@ import numpy as np
 from coeld.compression.rows import Rows
 from coeld.compression.weights import dequantize
 from coeld.engine.model.graphs import linear_graph, some_experts
+from coeld.engine.model.native.sessions import CpuSession
 from coeld.engine.model.requantize import requantize
 from coeld.engine.model.weights import Weights
-from coeld.engine.native.sessions import CpuSession
 from coeld.store import tiles
 from coeld.store.manifest import Manifest
 from coeld.store.onnx_blobs import linear_blob

@@ -1,8 +1,8 @@
 """Keeps weights in memory, each blob at its own place in one range of addresses.
 
-The kernels (coeld.engine.native) read weights as the store has them, so a blob is read once, to
-where it is used, and checked on the way: there is no other copy. Whatever uses a blob refers to the
-same `Weights`; when nobody does any more, the pages go back to the system.
+The kernels (coeld.engine.model.native) read weights as the store has them, so a blob is read once,
+to where it is used, and checked on the way: there is no other copy. Whatever uses a blob refers to
+the same `Weights`; when nobody does any more, the pages go back to the system.
 
 Addresses are reserved for the whole model at once, which costs nothing, experts of a layer next to
 each other. So the large pages that Linux gives for long runs of memory serve every layer that is
@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from numpy.ctypeslib import as_array
 from numpy.typing import NDArray
 
-from coeld.engine.native.sessions import CpuSession
-from coeld.engine.native.structs import format_address
+from coeld.engine.model.native.sessions import CpuSession
+from coeld.engine.model.native.structs import format_address
 from coeld.host.heap import keep_out_of_swap
 from coeld.store.onnx_blobs import by_stripe, describe
 from coeld.store.shape import ALIGN, DOWN, BlobRef, activation_form

@@ -1,9 +1,9 @@
 """Decides from an engine's pongs whether it hangs, and when to kill it. Pure.
 
-A step hangs when its count (coeld.engine.progress) stands still while it waits for nothing. An
-engine that answers no pings is treated like such a step. The cause may be a page fault on a stalled
-card or in swap, so a hung engine is first only routed around. It is killed once that has lasted
-longer than a disk may stall.
+A step hangs when its count (coeld.engine.model.progress) stands still while it waits for nothing.
+An engine that answers no pings is treated like such a step. The cause may be a page fault on a
+stalled card or in swap, so a hung engine is first only routed around. It is killed once that has
+lasted longer than a disk may stall.
 
 Checks are counted, not timed, so a device that was suspended does not blame its engine.
 """

@@ -17,7 +17,7 @@ from coeld.ui.models.names import stored_name
 from coeld.ui.render.swarm_summary import offloading
 
 if TYPE_CHECKING:
-    from coeld.engine.bench.measure import Speed
+    from coeld.engine.serving.bench.measure import Speed
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -98,7 +98,7 @@ def run(arguments: argparse.Namespace) -> None:
 
 
 def _run_alone(arguments: argparse.Namespace) -> None:
-    from coeld.engine.bench import measure  # numpy and ONNX Runtime: only when measuring
+    from coeld.engine.serving.bench import measure  # numpy and ONNX Runtime: only when measuring
 
     speed = measure.bench(
         store_of(arguments),

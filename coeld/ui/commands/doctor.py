@@ -200,7 +200,7 @@ def _python() -> Check:
 
 def _kernels() -> Iterator[Check]:
     try:
-        from coeld.engine.native import library
+        from coeld.engine.model.native import library
 
         library()
     except ImportError as exc:

@@ -72,7 +72,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run_perplexity(arguments: argparse.Namespace) -> None:
-    from coeld.engine.bench import measure  # numpy and ONNX Runtime: only when measuring
+    from coeld.engine.serving.bench import measure  # numpy and ONNX Runtime: only when measuring
 
     text = _text(arguments)
     store = store_of(arguments)
@@ -99,7 +99,7 @@ def run_perplexity(arguments: argparse.Namespace) -> None:
 
 
 def run_kl(arguments: argparse.Namespace) -> None:
-    from coeld.engine.bench import gpu, measure
+    from coeld.engine.serving.bench import gpu, measure
 
     text = _text(arguments)
     store = store_of(arguments)

@@ -38,7 +38,7 @@ class StartFailed(_Event, frozen=True, tag="start_failed"):
 
 class Pong(_Event, frozen=True, tag="pong"):
     """Answers a ping, with two fields of coeld.host.sensors.Speeds, and two of
-    coeld.engine.progress."""
+    coeld.engine.model.progress."""
 
     threads: int = 0
     work_factor: float = 1.0

@@ -65,7 +65,7 @@ class Kernels(Struct, frozen=True):
     clock_mhz: Number = 0
     """The processor was allowed this clock meanwhile; 0 means unknown."""
     cut_us: Number = 0
-    """One cut costs this device's processor this long (coeld.engine.bench.timing)."""
+    """One cut costs this device's processor this long (coeld.engine.worker.timing)."""
     remembered: bool = False
     """An earlier engine on this machine made the measurements."""
     name: str = ""

@@ -6,9 +6,9 @@ from functools import cache
 
 import pytest
 
-from coeld.engine.distributed import fetcher
-from coeld.engine.distributed.rank import Rank
-from coeld.engine.text.tokenizer import ModelText
+from coeld.engine.parallel.kv_copies import fetcher
+from coeld.engine.parallel.rank import Rank
+from coeld.engine.serving.text.tokenizer import ModelText
 from coeld.ids import NodeId
 from coeld.store.store import Store
 from lab.engines.span_devices import A, Device

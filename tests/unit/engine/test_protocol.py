@@ -11,7 +11,7 @@ import pytest
 from coeld.agent.api.answering import BODY_BYTES_MAX
 from coeld.agent.api.openai.request import parse
 from coeld.agent.engine_client import encode_command
-from coeld.engine.agent_link import AgentLink
+from coeld.engine.serving.agent_link import AgentLink
 from coeld.errors import FrameError
 from coeld.host.json_lines import LINE_BYTES_MAX, decode_line, encode_line
 from coeld.wire.ipc.commands import Generate, Ping, TokenizePrompt, TokenizeText
@@ -81,7 +81,7 @@ def test_a_malformed_command_is_a_frame_error(message: dict) -> None:
 SHORT_OF_MEMORY = """
 import resource, socket, psutil
 from coeld.wire.ipc.events import Pong
-from coeld.engine.agent_link import AgentLink
+from coeld.engine.serving.agent_link import AgentLink
 link = AgentLink(socket.socket(fileno=0))
 resource.setrlimit(resource.RLIMIT_AS, (psutil.Process().memory_info().vms + 10**7,) * 2)
 for command in link.commands():

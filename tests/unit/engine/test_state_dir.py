@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.engine.memory.disk_cache import FOLDER
+from coeld.engine.model.kv_cache.disk_cache import FOLDER
 from coeld.store.store import Store
 from coeld.trust import RENEW
 from lab.engines.span_devices import becomes
@@ -16,7 +16,7 @@ from lab.engines.trusted import member, swarm
 from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import write_folder
 from tests.harness.engine import Engine, calibration
-from tests.unit.engine.conversations.test_turns import REWRITING, passage
+from tests.unit.engine.serving.conversations.test_turns import REWRITING, passage
 
 
 @pytest.fixture(scope="module")

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from coeld.agent.api.openai.request import parse
-from coeld.engine import process, slot
-from coeld.engine.open_model import OpenModel
+from coeld.engine import process
 from coeld.engine.process import Engine as EngineHere
+from coeld.engine.serving import slot
+from coeld.engine.serving.open_model import OpenModel
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import LotForm
 from coeld.store.store import Store

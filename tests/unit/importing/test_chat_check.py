@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from coeld.engine.text.chat_template import rendered
-from coeld.engine.text.tokenizer import ModelText
+from coeld.engine.serving.text.chat_template import rendered
+from coeld.engine.serving.text.tokenizer import ModelText
 from coeld.errors import BadRequest
 from coeld.importing.encoders.encoder_import import open_local
 from coeld.importing.own_template import read_own_template

@@ -9,7 +9,7 @@ import onnx
 import pytest
 from huggingface_hub import constants
 
-from coeld.engine.encoder import Encoder
+from coeld.engine.worker.encoder import Encoder
 from coeld.errors import BadChecksum, CoeldError
 from coeld.importing.sources import download
 from coeld.store.encoders import Encoders

@@ -6,7 +6,7 @@ import gguf
 import numpy as np
 import pytest
 
-from coeld.engine.ngrams.hashing import row_ids
+from coeld.engine.model.ngrams.hashing import row_ids
 from coeld.errors import BadModelFile
 from coeld.importing import ngram_import
 from coeld.importing.formats.files import Files

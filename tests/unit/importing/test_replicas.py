@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from huggingface_hub import constants
 
-from coeld.engine.bench.measure import logits_of
-from coeld.engine.open_model import OpenModel
+from coeld.engine.serving.bench.measure import logits_of
+from coeld.engine.serving.open_model import OpenModel
 from coeld.importing.families.family import TensorSource
 from coeld.importing.formats.checkpoint import Checkpoint
 from coeld.importing.formats.gguf import GgufFile

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from coeld.engine.memory.page_format import OS_PAGE
+from coeld.engine.model.kv_cache.page_format import OS_PAGE
 from coeld.host.memory import RESERVE_BYTES
 from coeld.importing.sources.catalogue import lookup
 from coeld.planning import memory

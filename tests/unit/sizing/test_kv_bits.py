@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from coeld.engine.memory.page_format import kv_bytes
-from coeld.engine.open_model import OpenModel
+from coeld.engine.model.kv_cache.page_format import kv_bytes
+from coeld.engine.serving.open_model import OpenModel
 from coeld.importing.families import FAMILIES
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.sizing.kv_bits import MEASURED, REPORTED, bytes_in, family_kv_bits

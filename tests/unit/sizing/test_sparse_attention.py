@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from coeld.engine.memory.page_format import kv_bytes
+from coeld.engine.model.kv_cache.page_format import kv_bytes
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.qwen4 import Indexer
 from coeld.store.shape import Attention, layer_cache

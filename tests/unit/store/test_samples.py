@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from coeld.engine.bench.measure import logits_of
-from coeld.engine.open_model import OpenModel
+from coeld.engine.serving.bench.measure import logits_of
+from coeld.engine.serving.open_model import OpenModel
 from coeld.importing.importer import Precision, import_checkpoint
 from coeld.store.capabilities import quantization
 from coeld.store.store import Store

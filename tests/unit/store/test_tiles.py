@@ -4,12 +4,12 @@ import numpy as np
 import onnx
 import pytest
 
-from coeld.engine import native
+from coeld.engine.model import native
 from coeld.engine.model.graphs import linear_graph
+from coeld.engine.model.native.sessions import CpuSession
 from coeld.engine.model.quantizer import quantize_tiled
 from coeld.engine.model.runner import TiledRows
 from coeld.engine.model.weights import Weights
-from coeld.engine.native.sessions import CpuSession
 from coeld.importing.formats.ggml_blocks import parse
 from coeld.store.onnx_blobs import linear_blob
 from coeld.store.tile_formats import TILE_FORMATS

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from starlette.applications import Starlette
 
-from coeld.engine.distributed import handover
+from coeld.engine.parallel.transport import handover
 from coeld.trust import DATA, RENEW, listener
 from coeld.trust.credentials import HTTP, MQTT, Credentials, device_of
 from coeld.trust.listener import PENDING_PER_HOST_MAX, SwarmListener

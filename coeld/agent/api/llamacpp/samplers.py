@@ -1,7 +1,7 @@
 """Translates llama.cpp's `samplers`, a chain of steps, into sampling options. Pure.
 
 A step that is not in the chain is turned off. The others must come in an order that
-coeld.engine.sampler has.
+coeld.engine.core.sampler has.
 """
 
 from typing import Any, Final

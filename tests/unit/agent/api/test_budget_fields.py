@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from coeld.agent.api.alias_defaults import with_defaults
-from coeld.engine.text.efforts import budget_of
+from coeld.engine.serving.text.efforts import budget_of
 from coeld.errors import BadRequest
 from coeld.wire.defaults import NO_DEFAULTS, Defaults
 from coeld.wire.requests import GenerationRequest

@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from coeld.engine.bench.measure import TokenCollector, logits_of
+from coeld.engine.core.request import Request
 from coeld.engine.model.weights import NICENESS, side_by_side
-from coeld.engine.open_model import FLOWING_S, OpenModel
-from coeld.engine.request import Request
+from coeld.engine.serving.bench.measure import TokenCollector, logits_of
+from coeld.engine.serving.open_model import FLOWING_S, OpenModel
 from coeld.ids import Lot
 
 PROMPT, TOKENS = list(range(5, 14)), 30
@@ -141,5 +141,5 @@ def test_a_request_that_waits_is_no_reason_to_give_way(model, monkeypatch) -> No
     model.scheduler.turn()
     assert model.is_answering()
     later = time.monotonic() + FLOWING_S
-    monkeypatch.setattr("coeld.engine.open_model.time.monotonic", lambda: later)
+    monkeypatch.setattr("coeld.engine.serving.open_model.time.monotonic", lambda: later)
     assert not model.is_answering()

@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.compression.weights import dequantize
-from coeld.engine.bench.measure import logits_of
 from coeld.engine.model.experts import ExpertSet, LotsDamaged
 from coeld.engine.model.quantizer import quantize
-from coeld.engine.open_model import OpenModel
+from coeld.engine.serving.bench.measure import logits_of
+from coeld.engine.serving.open_model import OpenModel
 from coeld.errors import BadChecksum
 from coeld.ids import Lot
 from coeld.importing.importer import Precision

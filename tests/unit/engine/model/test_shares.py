@@ -10,9 +10,9 @@ from random import Random
 import numpy as np
 import pytest
 
-from coeld.engine.distributed.mesh import _holders
 from coeld.engine.model.experts import ExpertSet, LotsDamaged
-from coeld.engine.native import library, structs
+from coeld.engine.model.native import library, structs
+from coeld.engine.parallel.mesh import _holders
 from coeld.ids import Lot
 from coeld.importing.importer import Precision
 from coeld.sizing.shares import GROUP_MAX, borders, carriers, shard_count

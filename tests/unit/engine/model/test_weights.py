@@ -10,8 +10,8 @@ from random import Random
 import numpy as np
 import pytest
 
-from coeld.engine.bench.measure import resident_bytes
 from coeld.engine.model.weights import WeightMemory
+from coeld.engine.serving.bench.measure import resident_bytes
 from coeld.host.small_files import text
 from coeld.store.onnx_blobs import append_weights
 from coeld.store.shape import BlobRef

@@ -12,8 +12,8 @@ import sentencepiece
 from tokenizers import AddedToken, Tokenizer
 from tokenizers.decoders import DecodeStream
 
-from coeld.engine.text.prompts import prompt_of
-from coeld.engine.text.tokenizer import ModelText
+from coeld.engine.serving.text.prompts import prompt_of
+from coeld.engine.serving.text.tokenizer import ModelText
 from coeld.errors import BadModelFile
 from coeld.importing.formats.gguf_vocabulary import read_vocabulary
 from coeld.store.store import Store

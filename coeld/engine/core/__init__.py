@@ -1,0 +1,1 @@
+"""The third layer: schedules requests, and samples their tokens."""

@@ -1,2 +1,0 @@
-"""Implements pipeline and tensor parallelism: stages, ranks, and the connections between
-engines."""

@@ -1,0 +1,79 @@
+"""Opens ONNX models on ONNX Runtime's CPU provider, through its C API (support/onnxruntime.c).
+
+These sessions start no threads, and the operators can run them without Python's lock.
+"""
+
+import ctypes
+import threading
+import weakref
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from coeld.compression.rows import Rows
+from coeld.engine.model.native import function
+from coeld.errors import CoeldError
+
+_starting: Final = threading.Lock()
+
+
+class OnnxRuntimeError(CoeldError):
+    """ONNX Runtime cannot be loaded, or cannot open or run a model."""
+
+
+class _Session(ctypes.Structure):
+    _fields_ = (
+        ("handle", ctypes.c_void_p),
+        ("input", ctypes.c_char_p),
+        ("output", ctypes.c_char_p),
+        ("gated", ctypes.c_int64),
+    )
+
+
+class CpuSession:
+    """Holds an open model, with its own copy of the weights. It is thread-safe."""
+
+    def __init__(
+        self, model: bytes | bytearray, x: str = "x", y: str = "y", *, gated: bool = False
+    ) -> None:
+        """`x` and `y` name the input and the output. A `gated` model, such as a stored expert, is
+        run with gates of 1. Raises OnnxRuntimeError."""
+        with _starting:
+            _start()
+        self._struct = _Session(None, x.encode(), y.encode(), gated)
+        self.address = ctypes.addressof(self._struct)
+        data = np.frombuffer(model, np.uint8).ctypes.data
+        _check(function("coeld_session_open", "i", "ppi")(self.address, data, len(model)))
+        close = function("coeld_session_close", "", "p")
+        weakref.finalize(self, close, self._struct.handle).atexit = False
+
+    def run(self, x: Rows, columns: int) -> Rows:
+        """Return the output, which must have so many `columns`. Raises OnnxRuntimeError."""
+        x = np.ascontiguousarray(x, np.float32)
+        y = np.empty((len(x), columns), np.float32)
+        run = function("coeld_session_run", "i", "ppiipi")
+        _check(run(self.address, x.ctypes.data, *x.shape, y.ctypes.data, columns))
+        return y
+
+
+@cache
+def _start() -> None:
+    spec = find_spec("onnxruntime")
+    assert spec is not None
+    folder = Path(spec.origin or "").with_name("capi")
+    path = max(folder.glob("libonnxruntime.so.*"), default=folder / "libonnxruntime.so")
+    try:
+        get_api_base = ctypes.CDLL(str(path)).OrtGetApiBase
+    except OSError as exc:
+        raise OnnxRuntimeError(f"its C library cannot be loaded: {exc}") from exc
+    get_api_base.restype = ctypes.c_void_p
+    _check(function("coeld_sessions_start", "i", "p")(get_api_base()))
+
+
+def _check(succeeded: int) -> None:
+    if not succeeded:
+        message = function("coeld_session_error", "s", "")().decode(errors="replace")
+        raise OnnxRuntimeError(" ".join(message.split()))

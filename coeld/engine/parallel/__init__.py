@@ -1,0 +1,1 @@
+"""The second layer: runs batches across devices, in groups and pipelines."""

@@ -1,0 +1,1 @@
+"""Copies KV pages to other devices, and fetches them after a failure or a new layout."""

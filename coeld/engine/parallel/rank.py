@@ -1,0 +1,367 @@
+"""Runs this device's part of a stage: its sequences' KV pages, and forward passes over them.
+
+Alone, a rank is the whole stage. In a group, its kernels all-reduce with the other ranks twice per
+layer (coeld.engine.parallel.mesh).
+"""
+
+import contextlib
+import time
+import traceback
+import zlib
+from array import array
+from collections.abc import Collection, Sequence
+from functools import partial
+from itertools import chain, zip_longest
+from typing import NamedTuple
+
+import numpy as np
+
+from coeld.compression.rows import Rows
+from coeld.engine.model.activity import Activity
+from coeld.engine.model.batch import (
+    TOKEN_MASK,
+    Batch,
+    FetchOrder,
+    Opening,
+    RowCount,
+    Segment,
+    Usage,
+    expert_limits,
+    row_plans,
+)
+from coeld.engine.model.experts import ExpertSet, Held
+from coeld.engine.model.graphs import Table
+from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS, KVCache
+from coeld.engine.model.kv_cache.page import BlockTable
+from coeld.engine.model.kv_cache.page_format import Share
+from coeld.engine.model.native import structs
+from coeld.engine.model.native.structs import KernelSegment
+from coeld.engine.model.ngram_rows import decode_rows
+from coeld.engine.model.offload.offloader import Offloader
+from coeld.engine.model.progress import PROGRESS
+from coeld.engine.model.runner import Runner
+from coeld.engine.parallel.kv_copies.fetcher import Fetcher, PageFetch
+from coeld.engine.parallel.kv_copies.restore import Restorer
+from coeld.engine.parallel.mesh import Mesh
+from coeld.engine.parallel.micro_batches import halves, interleaved
+from coeld.engine.parallel.transport.client import Peers
+from coeld.engine.parallel.waits import WaitTuner
+from coeld.errors import Interrupted, PeerError, PeerRefused
+from coeld.ids import NodeId
+from coeld.sizing.lot_sets import LotSet, layer_set
+from coeld.wire.layout import StageBlocks, shares
+
+
+class Local(NamedTuple):
+    """Bundles what all stages on this device share."""
+
+    runner: Runner
+    experts: ExpertSet
+    kv: KVCache
+    peers: Peers
+    offloader: Offloader
+    fetcher: Fetcher
+    activity: Activity
+    waits: WaitTuner
+
+    @property
+    def me(self) -> NodeId:
+        return self.peers.introduction.node
+
+    @property
+    def caches_gpu_results(self) -> bool:
+        return bool(self.runner.gpu.calls or self.kv.has_gpu_copies)
+
+    def replicated_lots(self, stage: StageBlocks, requantized: Collection[int]) -> LotSet:
+        """Return the lots of a stage that are resident here. Raises PeerRefused unless this device
+        serves its own blocks, in the bits that the layout wants."""
+        held, experts = self.experts.held, self.runner.shape.experts
+        usable = held.bits & ~(held.requantized ^ layer_set(requantized, experts))
+        if shares(stage, experts).get(self.me, 0) & ~usable:
+            raise PeerRefused(self.offloader.readers.error or "its experts are not loaded")
+        return usable & ~held.on_disk & layer_set(stage[0].layers, experts)
+
+
+class PassInputs(NamedTuple):
+    """Holds the tokens of a pass, once the KV cache has room for them."""
+
+    segments: Sequence[Segment]
+    described: Sequence[KernelSegment]
+    hidden: Rows
+    ngrams: Rows | None
+
+    def halves(self) -> list["PassInputs"]:
+        """Split a single segment into two micro-batches."""
+        (segment,), (whole,), parts = self.segments, self.described, []
+        for half in halves(segment):
+            first, count = half.position - segment.position, len(half.keys)
+            rows = slice(first, first + count)
+            described = whole._replace(position=half.position, tokens=count)
+            ngrams = None if self.ngrams is None else self.ngrams[rows]
+            parts.append(PassInputs([half], [described], self.hidden[rows], ngrams))
+        return parts
+
+
+class Rank:
+    """Implements coeld.engine.model.batch.Stage. A `guest` works for another device's requests."""
+
+    def __init__(self, local: Local, layers: range, mesh: Mesh | None, guest: bool) -> None:
+        self._local, self.layers, self._mesh, self._guest = local, layers, mesh, guest
+        self.tables: dict[int, BlockTable] = {}
+        self._lots = mesh.held[mesh.rank] if mesh else layer_set(layers, local.runner.shape.experts)
+        self._requantized = local.experts.held.requantized
+        self._gpu_calls, self._reuses = 0, False
+        self.row_counts = np.zeros((0, len(RowCount)), np.uint32)
+        """These are of the last pass; a group's leader has the sum over all ranks."""
+        self._fresh: set[int] = set()
+        """These sequences are open and have had no pass yet."""
+        self._unfetched: dict[int, list[int]] = {}
+        """Holds the keys of sequences that lack pages, until `fetch` is called for them."""
+        self._fetches: dict[int, PageFetch] = {}
+        self._unsealed: Sequence[Segment] = ()
+        """These segments of the last pass wait for `seal`."""
+        self._last = layers.stop == local.runner.shape.layers
+        self._built_for = self._conditions()
+
+    def _conditions(self) -> object:
+        held = self._local.experts.held
+        return (
+            held.bits,
+            held.on_disk,
+            held.requantized,
+            self.native,
+            self._local.peers.paths.outdated_s,
+        )
+
+    def resume(self) -> None:
+        if not self.tables and self._conditions() != self._built_for:
+            raise Interrupted("its experts, network paths or key have changed")
+
+    @property
+    def native(self) -> bool:
+        return self._local.experts.native
+
+    def open(self, opening: Opening) -> list[int]:
+        kv, share = self._local.kv, self._share(opening)
+        kv.advance(opening.epoch)
+        self.seal()
+        sequences = zip_longest(opening.sequences, opening.limits, opening.tenants)
+        for (number, keys), limit, tenant in sequences:
+            self._end_fetch(number)
+            look_up = partial(kv.open, number, share, keys, self._guest, limit, tenant or 0)
+            self._use(table := look_up())
+            kv.admit(table, len(keys))
+            cached_pages = table.length // PAGE_TOKENS
+            if cached_pages < len(keys) // PAGE_TOKENS:
+                self._unfetched[number] = keys
+            if cached_pages < len(keys[:limit]) // PAGE_TOKENS and kv.copies.bytes:
+                with contextlib.closing(Restorer(kv, table, keys[:limit])) as restorer:
+                    if restorer.restore_local(cached_pages):
+                        self._use(look_up())
+            self.tables[number].fallback = opening.fallback
+        for (number, _keys), ends in zip(opening.sequences, opening.shared_prefixes, strict=False):
+            kv.keep_resumable(self.tables[number], ends)
+        return [self.tables[number].length for number, _keys in opening.sequences]
+
+    def fetch(self, order: FetchOrder) -> set[int]:
+        pending = {n for n in order.sequences if n in self._fetches and self._fetches[n].pending}
+        for number in self._unfetched.keys() & order.sequences:
+            keys = self._unfetched.pop(number)
+            if fetch := self._local.fetcher.start(self.tables[number], keys, order):
+                self._fetches[number] = fetch
+                pending.add(number)
+        return pending
+
+    def _end_fetch(self, number: int) -> None:
+        self._unfetched.pop(number, None)
+        if fetch := self._fetches.pop(number, None):
+            fetch.close()
+
+    def _use(self, table: BlockTable) -> None:
+        if earlier := self.tables.get(table.number):
+            self._local.kv.release(earlier)
+        self.tables[table.number] = table
+        self._fresh.add(table.number)
+
+    def seal(self) -> None:
+        """Let the pages that the last pass has filled be copied. In a group, the checksums must
+        have agreed. A rank knows that when its leader goes on without a flush."""
+        segments, self._unsealed = self._unsealed, ()
+        for each in segments:
+            final = each.position + len(each.keys) - each.draft
+            self._local.kv.seal(self.tables[each.sequence], final)
+
+    def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
+        started_s = time.monotonic()
+        hidden = self.hidden_states(batch, hidden)
+        self.seal()
+        out = self.outputs(batch, hidden)
+        usage.hidden = hidden if self._last else None
+        usage.trunk_s += time.monotonic() - started_s
+        usage.gpu_passes += self.used_gpu
+        usage.add_row_counts(self.row_counts)
+        return out
+
+    def forward_in_group(
+        self, batch: Batch, hidden: Rows | None, split: bool
+    ) -> tuple[Rows, Rows | None]:
+        """Run a pass with the other ranks, and bring its results to the leader. Return the hidden
+        states and, on the leader, the logits if the batch has any here. Raises PeerError."""
+        assert self._mesh is not None
+        self.seal()
+        hidden = self.hidden_states(batch, hidden, split)
+        logits = self.outputs(batch, hidden) if batch.logits and self._last else None
+        checksum = zlib.crc32(hidden.data)
+        return hidden, self._mesh.gather_results(
+            checksum, self.used_gpu, logits, batch.top, self.row_counts
+        )
+
+    @property
+    def used_gpu(self) -> bool:
+        """Return whether a GPU was used in the last pass; or at any time, if that built on the
+        prefix cache."""
+        if self._reuses:
+            return self._local.caches_gpu_results
+        return bool(self._local.runner.gpu.calls > self._gpu_calls)
+
+    def hidden_states(self, batch: Batch, hidden: Rows | None, split: bool = False) -> Rows:
+        """Run the layers, with `split` as two micro-batches. At least one row comes out. Raises
+        PeerError."""
+        try:
+            return self._run(self._local.experts.held, batch, hidden, split)
+        except PeerError as error:
+            traceback.clear_frames(error.__traceback__)  # they would keep dropped experts in memory
+            raise
+
+    def _run(self, held: Held, batch: Batch, hidden: Rows | None, split: bool) -> Rows:
+        runner, segments = self._local.runner, batch.segments
+        if self._lots & (~held.bits | held.requantized ^ self._requantized):
+            raise PeerRefused("experts of these layers have been dropped or requantized")
+        self._gpu_calls = runner.gpu.calls
+        self._reuses = any(each.position and each.sequence in self._fresh for each in segments)
+        self._fresh.difference_update(each.sequence for each in segments)
+        images = [np.array(each.images, np.int64) if each.images else None for each in segments]
+        described = [*map(self._extend, segments, images)]
+        rows, waits = sum(len(each.keys) for each in segments), self._local.waits
+        if self._mesh:
+            args = self._mesh.begin(held, batch.error, waits.wait_for(rows, batch.trial))
+            args.tight = batch.tight
+        else:
+            args = runner.pass_args(held.experts, held.shards)
+        self.row_counts = np.zeros((len(segments), len(RowCount)), np.uint32)
+        args.row_counts = self.row_counts.ctypes.data
+        args.page = self.tables[segments[0].sequence].share.format.for_kernels
+        if hidden is None:
+            hidden = runner.embed([key & TOKEN_MASK for each in segments for key in each.keys])
+        inputs = PassInputs(segments, described, hidden, self._ngrams(batch))
+        paging = self._local.offloader.paging if held.on_disk & self._lots else _all_resident
+        is_decode = sum(each.outputs for each in segments) == len(hidden) and not batch.unscored
+        with paging(len(hidden) if is_decode else 0) as pager:
+            args.pager = pager
+            out = self._run_halves(inputs, args) if split else self._run_layers(inputs, args)
+        if self._mesh:
+            took = self._mesh.end()
+            if batch.trial is not None:
+                waits.record(rows, batch.trial, took)
+        if is_decode and args.timed_neurons and not pager and len(PROGRESS.steps) <= 1:
+            kind = self._lots, held.requantized, rows, self._mesh is None, self.used_gpu
+            runner.speed.add((runner.manifest.hash, *kind), args.timed_neurons, args.timed_ns)
+        self._unsealed = segments
+        return out
+
+    def _run_layers(self, inputs: PassInputs, args: structs.Pass) -> Rows:
+        runner, segments = self._local.runner, inputs.segments
+        described = array("q", chain.from_iterable(inputs.described))
+        args.segments, args.segment_count = described.buffer_info()[0], len(segments)
+        if any(each.pruning and each.pruning.experts for each in segments):
+            limits = expert_limits(segments, runner.shape.layers)
+            args.limits, args.pruned_layers = limits.ctypes.data, len(limits)
+        if any(each.pruning and any(each.pruning.row_tables) for each in segments):
+            ranks = len(self._mesh.held) if self._mesh and args.coarse else 0
+            plans = row_plans(segments, runner.shape.layers, ranks)
+            args.plans, args.pruned_layers = plans.ctypes.data, len(plans)
+        longest = max(each.position + len(each.keys) for each in segments)
+        rows = _output_rows(segments) or [0]
+        return runner.forward(self.layers, inputs.hidden, args, longest, rows, inputs.ngrams)
+
+    def _run_halves(self, inputs: PassInputs, args: structs.Pass) -> Rows:
+        assert self._mesh is not None
+        channels, parts = self._mesh.channels, inputs.halves()
+
+        def run(index: int) -> Rows:
+            own = structs.Pass.from_buffer_copy(args)
+            own.group = channels[index].address
+            return self._run_layers(parts[index], own)
+
+        first, second = interleaved(channels, run, self._local.runner.shape.streams is not None)
+        if self._last and not parts[0].segments[0].outputs:
+            return second  # the first returns a row that nobody wants
+        return np.vstack([first, second])
+
+    def outputs(self, batch: Batch, hidden: Rows) -> Rows:
+        """Return the stage's outputs. Logits cover only this rank's part of the vocabulary."""
+        if not self._last:
+            return hidden
+        hidden = hidden[: sum(segment.outputs for segment in batch.segments)]
+        if not batch.logits:
+            return hidden
+        vocabulary = self._mesh.vocabulary[self._mesh.rank] if self._mesh else None
+        return self._local.runner.logits(hidden[batch.unscored :], vocabulary)
+
+    def free(self, sequences: Sequence[int]) -> None:
+        self.seal()
+        self._fresh.difference_update(sequences)
+        for number in self.tables.keys() & sequences:
+            self._end_fetch(number)
+            self._local.kv.release(self.tables.pop(number), ended=True)
+
+    def abort(self) -> None:
+        if self._mesh:
+            self._mesh.abort()
+
+    def close(self) -> None:
+        if self._mesh:
+            self._mesh.close()
+        while self.tables:
+            number, table = self.tables.popitem()
+            self._end_fetch(number)
+            self._local.kv.release(table)
+
+    def _ngrams(self, batch: Batch) -> Rows | None:
+        """Return the tokens' n-gram embeddings, if one of these layers takes them."""
+        ngrams, table = self._local.runner.shape.ngrams, self._local.runner.manifest.ngram_table
+        if ngrams and table and ngrams.layer in self.layers:
+            return decode_rows(table, batch.ngrams)
+        return None
+
+    def _share(self, opening: Opening) -> Share:
+        fmt, layers = self._local.kv.formats[opening.kv_bits], self.layers
+        shards = np.zeros((fmt.slots[0], fmt.slots[1] - 1), np.bool_)
+        own = self._mesh.shards[layers.start : layers.stop] if self._mesh else True
+        shards[layers.start : layers.stop] = own
+        if (ngrams := self._local.runner.shape.ngrams) and ngrams.layer in layers:
+            shards[-1] = True
+        return fmt.share(shards)
+
+    def _extend(self, segment: Segment, images: Table | None) -> KernelSegment:
+        """Make room for a segment in the KV cache, and describe it to the kernels."""
+        self._end_fetch(segment.sequence)
+        table = self.tables[segment.sequence]
+        self._local.kv.extend(table, segment.position, segment.keys, segment.draft)
+        tokens = table.addresses.ctypes.data, segment.position, len(segment.keys)
+        spans = (0, 0) if images is None else (images.ctypes.data, len(images))
+        pruned = segment.pruning.attention if segment.pruning else (0, 0, 0)
+        return KernelSegment(*tokens, *spans, segment.draft, *table.recurrent, *pruned)
+
+
+def _all_resident(_decoded: int) -> contextlib.nullcontext[int]:
+    return contextlib.nullcontext(0)
+
+
+def _output_rows(segments: Sequence[Segment]) -> list[int]:
+    rows: list[int] = []
+    end = 0
+    for segment in segments:
+        end += len(segment.keys)
+        rows += range(end - segment.outputs, end)
+    return rows

@@ -1,0 +1,1 @@
+"""Connects engines with each other: frames, sockets, TLS and relays."""

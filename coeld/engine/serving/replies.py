@@ -1,0 +1,48 @@
+"""Tracks the requests that the engine has begun, and sends their output to the agent."""
+
+import threading
+from collections.abc import Callable
+
+from coeld.engine.model.activity import Activity
+from coeld.wire.ipc.events import FinalPayload, Payload, RequestOutput, SendEvent
+
+
+class Reply:
+    """Sends the output of one request. Any thread may use it."""
+
+    def __init__(self, ident: str, send: SendEvent, end: Callable[[str], object]) -> None:
+        """`end` ends a request, and returns None if it is not pending."""
+        self.id = ident
+        self.cancelled = threading.Event()
+        self._send, self._end = send, end
+
+    def send(self, payload: Payload) -> None:
+        """Send a payload. A final one is dropped if the request has ended or was cancelled."""
+        if isinstance(payload, FinalPayload) and self._end(self.id) is None:
+            return
+        self._send(RequestOutput(self.id, payload))
+
+
+class Replies:
+    """Holds the requests that have neither ended nor been cancelled. Each keeps the device busy."""
+
+    def __init__(self, send: SendEvent, activity: Activity) -> None:
+        self._send, self._activity = send, activity
+        self._pending: dict[str, Reply] = {}
+
+    def begin(self, ident: str) -> Reply:
+        reply = Reply(ident, self._send, self._end)
+        self._activity.mark((self, ident), True)
+        self._pending[ident] = reply
+        return reply
+
+    def cancel(self, ident: str) -> bool:
+        """Return whether the request was pending here."""
+        reply = self._end(ident)
+        if reply is not None:
+            reply.cancelled.set()
+        return reply is not None
+
+    def _end(self, ident: str) -> Reply | None:
+        self._activity.mark((self, ident), False)
+        return self._pending.pop(ident, None)

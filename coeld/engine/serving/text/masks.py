@@ -1,0 +1,149 @@
+"""Keeps an answer within its grammar: forbids every token that leads out of it.
+
+llguidance computes the mask in some ten microseconds a token. Its own table of a vocabulary takes
+seconds to make and 40 MB or more, so it is made when the first answer needs it.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+from llguidance import LLMatcher, LLParserLimits, LLTokenizer, regex_to_lark
+from llguidance.gbnf_to_lark import any_to_lark
+from numpy.typing import NDArray
+from tokenizers import Tokenizer
+
+from coeld.engine.serving.text.closing import Closer
+from coeld.engine.serving.text.dialects import MARKS
+from coeld.engine.serving.text.schemas import cause_of
+from coeld.errors import BadRequest
+from coeld.host.heap import give_memory_back
+from coeld.wire.requests import OutputFormat
+
+WORD: Final = 32
+"""Each number of the mask covers this many tokens."""
+_BITS: Final = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1, bitorder="little")
+BIASES: Final = np.where(_BITS == 1, np.float32(0), np.float32(-np.inf))
+"""Maps each byte of the mask to what is added to eight logits: 0, or minus infinity."""
+LIMITS: Final = LLParserLimits(
+    max_items_in_row=20_000, step_max_items=500_000, step_lexer_fuel=2_000_000
+)
+"""These are ten times the default, because the start of a call is matched against all tools."""
+SLICED_VOCAB_MAX: Final = 200_000
+"""llguidance's slices save a few milliseconds a token in strings of bounded length, and nothing in
+other text. For Gemma 4's vocabulary they take 90 MB."""
+LOOKAHEAD_TOKENS: Final = 8192
+"""A repetition that a grammar allows for so long counts as unbounded."""
+LOOPS_MAX: Final = 4
+"""An answer is led out of this many loops, and cut off in the next."""
+
+
+def in_lark(form: OutputFormat) -> OutputFormat:
+    """Convert a regex or a grammar of llama.cpp to Lark. Raises BadRequest."""
+    try:
+        text = (
+            f"start: /{regex_to_lark(form.value)}/"
+            if form.kind == "regex"
+            else any_to_lark(form.value)
+        )
+    except Exception as exc:  # the converter raises nothing narrower
+        raise BadRequest(f"{form.kind}: cannot be read: {exc}.", form.kind) from exc
+    return OutputFormat(kind="grammar", value=text)
+
+
+def force(logits: NDArray[np.float32], token: int) -> None:
+    logits.fill(-np.inf)
+    logits[token] = 0
+
+
+class Masking:
+    """Holds the vocabulary of one model, as masks need it."""
+
+    def __init__(self, tokenizer: Tokenizer, vocab: int, ends: Sequence[int]) -> None:
+        """Raises BadRequest for a tokenizer that llguidance does not support."""
+        slices: list[str] | None = [] if vocab > SLICED_VOCAB_MAX else None
+        try:
+            self.table = LLTokenizer(tokenizer.to_str(), vocab, list(ends), slices)
+        except ValueError as exc:
+            raise BadRequest(
+                "This model's tokenizer supports neither tools nor structured output "
+                f"({cause_of(str(exc))}). Ask without them."
+            ) from exc
+        give_memory_back()  # making the table takes more than twice what it leaves
+        self.ends = ends
+        self.marks = {
+            token.content: index
+            for index, token in tokenizer.get_added_tokens_decoder().items()
+            if token.content in MARKS and self.table.is_special_token(index)
+        }
+        """A grammar must name these markers by id. llguidance treats every added <…> token as
+        special, including Qwen's, which the tokenizer does not."""
+        self.closer = Closer(self.table, self.marks)
+
+
+class Mask:
+    """Follows one answer through its grammar, on the decoder's thread."""
+
+    def __init__(self, masking: Masking, grammar: str, param: str, closes: bool = False) -> None:
+        """`param` is the field that the grammar is from. A mask that `closes` leads its answer out
+        of loops. Raises BadRequest."""
+        self._masking, self._param, self._closes = masking, param, closes
+        self._loops = 0
+        self._closing: list[int] = []
+        """These tokens come next, whatever the model wants."""
+        self._matcher = LLMatcher(masking.table, grammar, log_level=0, limits=LIMITS)
+        self._check()
+        self._bits = np.zeros(-(-masking.table.vocab_size // WORD), np.int32)
+
+    def forbid(self, logits: NDArray[np.float32], raw: NDArray[np.float32]) -> None:
+        """Raises BadRequest when the grammar is too complex to go on."""
+        if self._loops > 1 and not self._closing:
+            self._closing = self._masking.closer.step(self._matcher)
+        if self._closing:
+            force(logits, self._closing[0])
+            return
+        self._matcher.unsafe_compute_mask_ptr(self._bits.ctypes.data, self._bits.nbytes)
+        self._check()
+        logits += BIASES.take(self._bits.view(np.uint8), axis=0).reshape(-1)[: len(logits)]
+
+    def add(self, token: int) -> bool:
+        """Consume a token, and return whether the answer is complete. Raises BadRequest, as
+        `forbid` does."""
+        self._closing = self._closing[1:]
+        self._matcher.consume_token(token)
+        self._check()
+        return bool(self._matcher.is_stopped())
+
+    def forced(self) -> list[int]:
+        return [*self._closing] or self._matcher.compute_ff_tokens()
+
+    def allowed(self, tokens: list[int]) -> int:
+        return self._matcher.validate_tokens(tokens)
+
+    def bounds(self, passage: list[int]) -> bool:
+        """Return whether the grammar limits further repetitions of `passage`, or needs more of them
+        before it allows something else."""
+        now, later = self._matcher.deep_copy(), self._matcher.deep_copy()
+        repeated = passage * (LOOKAHEAD_TOKENS // len(passage))
+        if later.try_consume_tokens(repeated) < len(repeated):
+            return True
+        for token in passage:
+            if now.compute_bitmask() != later.compute_bitmask():
+                return True
+            now.consume_token(token)
+            later.consume_token(token)
+        return False
+
+    def leave_loop(self, passage: list[int]) -> bool:
+        """Close the value in which `passage` repeats, and return whether that is possible. The
+        model writes the remaining values. After a second loop, each is closed as soon as it can
+        be."""
+        if self._closes and not self._closing and self._loops < LOOPS_MAX:
+            self._loops += 1
+            self._closing = self._masking.closer.way_out(self._matcher, passage)
+        return bool(self._closing)
+
+    def _check(self) -> None:
+        if self._matcher.is_error():
+            why = cause_of(self._matcher.get_error())
+            raise BadRequest(f"{self._param}: it cannot be enforced: {why}.", self._param)

@@ -1,0 +1,170 @@
+"""Turns the image files of a request into what the prompt and the scheduler need."""
+
+import hashlib
+import threading
+from collections.abc import Callable, Generator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from itertools import accumulate
+from math import prod
+from typing import Any, Final
+
+from coeld.engine.core.prompt_images import EncodedImage, PlacedImage, PromptImages
+from coeld.engine.model.batch import ImageSpan
+from coeld.engine.parallel.transport import frames
+from coeld.engine.parallel.transport.client import Peers
+from coeld.engine.parallel.transport.connection import Introduction
+from coeld.engine.serving.vision.decoding import decode, measure
+from coeld.engine.serving.vision.dispatch import Dispatch, Tile, fail, serve
+from coeld.engine.serving.vision.encoder import VisionEncoder
+from coeld.engine.serving.vision.tilings import PLACEHOLDER, Pixels, cut, tiling_of
+from coeld.errors import BadRequest, ModelError
+from coeld.ids import NodeId
+from coeld.store.manifest import Manifest
+from coeld.store.store import Store
+from coeld.store.vision import IMAGE_TOKEN, Vision
+from coeld.wire.images import marks_in, new_marks, split, without
+from coeld.wire.requests import GenerationRequest
+
+DECODABLE_MAX: Final = 1024
+"""So many files that have decoded without error are remembered, to spare the next turn the
+check."""
+REQUESTS_MAX: Final = 4
+"""The images of this many requests are encoded at the same time."""
+_DECODING: Final = threading.Lock()
+"""One file is decoded at a time, which bounds the memory."""
+
+
+class ImageFile:
+    """Decodes a file when its pixels are first needed. Raises BadRequest."""
+
+    def __init__(self, data: bytes, vision: Vision, pixels_max: int) -> None:
+        self._data, self.vision = data, vision
+        self.tiling = tiling_of(vision.tower, measure(data), pixels_max)
+        scaled = f"{vision.graph.sha256} {self.tiling.sizes}".encode()
+        self.digest = hashlib.sha256(data).digest() + scaled
+        self._tiles: list[Pixels] = []
+
+    def tile(self, index: int) -> Pixels:
+        """Return the pixels of one tile. Any thread may call this."""
+        with _DECODING:
+            if not self._tiles:
+                image = decode(self._data, self.tiling.sizes[0])
+                self._tiles, self._data = cut(self.vision.tower, self.tiling, image), b""
+        return self._tiles[index]
+
+
+Files = Mapping[str, ImageFile]
+"""Maps each image's mark in the prompt to its file."""
+Lookup = Callable[[list[str]], list[int]]
+
+
+def expanded(source: str, files: Files) -> str:
+    """Return a rendered prompt with the tokens of each image in place of its mark."""
+    return "".join(files[p].tiling.markup if p in files else p for p in split(source, files))
+
+
+class Images:
+    """Processes the images for one open model."""
+
+    pixels_max = 1 << 22
+    """The process sets this for all models, from engine.image_pixels_max."""
+
+    def __init__(self, manifest: Manifest, store: Store, ids_of: Lookup) -> None:
+        self._manifest, self._store, self._ids_of = manifest, store, ids_of
+        self._vision, self.encoder = manifest.vision, VisionEncoder(store)
+        self._decodable: dict[bytes, None] = {}
+        self._workers = ThreadPoolExecutor(REQUESTS_MAX, "vision")
+        self._reader = ThreadPoolExecutor(1, "images")
+        self.peers = Peers(Introduction("", manifest.hash, NodeId("")), 1.0)
+        """These other devices may encode; at first there are none."""
+
+    @property
+    def vision(self) -> Vision | None:
+        """Return the encoder's description, which may have been added since the model was
+        opened."""
+        if self._vision is None:
+            with suppress(ModelError, OSError):
+                self._vision = self._store.version(self._manifest.name, self._manifest.hash).vision
+        return self._vision
+
+    @property
+    def placeholder(self) -> str:
+        """Return what the chat template writes for an image."""
+        return PLACEHOLDER[self._vision.tower.family] if self._vision else ""
+
+    def read(self, ask: GenerationRequest) -> tuple[GenerationRequest, Files]:
+        """Check the files. An older image that cannot be shown becomes a note. Raises BadRequest
+        for a new one."""
+        new, files = new_marks(ask.messages, ask.images), {}
+        pixels_max = ask.relayed.image_pixels_max if ask.relayed else self.pixels_max
+        for mark, data in ask.images.items():
+            try:
+                files[mark] = self._checked(data, pixels_max)
+            except BadRequest as exc:
+                if mark in new:
+                    which = f"image {new.index(mark) + 1}" if len(new) > 1 else "the image"
+                    why = f"messages: {which} cannot be used: {exc}"
+                    raise BadRequest(why, "messages") from exc
+        return without(ask, ask.images.keys() - files.keys()), files
+
+    def reading(
+        self, ask: GenerationRequest
+    ) -> Generator[Future[Any], None, tuple[GenerationRequest, Files]]:
+        """Run `read` in another thread, as a step of a job (coeld.engine.serving.jobs)."""
+        read = self._reader.submit(self.read, ask)
+        yield read
+        return read.result()
+
+    def placed(self, files: Files, source: str, prompt: Sequence[int]) -> PromptImages | None:
+        """Locate each tile's tokens in `prompt`, whose text with marks is `source`. Raises
+        BadRequest."""
+        shown = [files[mark] for mark in marks_in(source, files)]
+        if not shown:
+            return None
+        tiles = [(file, index) for file in shown for index in range(file.tiling.tiles)]
+        tower, placed = shown[0].vision.tower, []
+        tokens = self._ids_of([IMAGE_TOKEN[tower.family]])
+        found = [at for at, each in enumerate(prompt) if each in tokens]
+        grids = [[side // tower.step for side in file.tiling.tile] for file, _ in tiles]
+        if len(found) != sum(map(prod, grids)):
+            raise BadRequest("The prompt has image tokens that belong to no image.", "messages")
+        starts = accumulate(map(prod, grids), initial=0)
+        for (file, index), (columns, rows), first in zip(tiles, grids, starts, strict=False):
+            span = ImageSpan(found[first], rows, columns, tower.bidirectional, *tower.rope_sections)
+            placed.append(PlacedImage(span, file.digest + bytes([index])))
+        return PromptImages(placed, partial(self._encode, tiles))
+
+    def serve(self, request: frames.Encode) -> frames.PeerReply:
+        """Answer another device's request, in any thread. Raises PeerError."""
+        return serve(self.encoder, self.vision, request)
+
+    def _checked(self, data: bytes, pixels_max: int) -> ImageFile:
+        if (vision := self.vision) is None:
+            raise BadRequest(f"this device lacks the vision encoder of {self._manifest.name}.")
+        file = ImageFile(data, vision, pixels_max)
+        if file.digest not in self._decodable:
+            file.tile(0)
+            self._decodable[file.digest] = None
+            if len(self._decodable) > DECODABLE_MAX:
+                del self._decodable[next(iter(self._decodable))]
+        return file
+
+    def _encode(
+        self, shown: Sequence[tuple[ImageFile, int]], indices: list[int], fuse: bool
+    ) -> list[Future[EncodedImage]]:
+        vision, hidden, tiles = shown[0][0].vision, self._manifest.shape.hidden, []
+        for file, at in (shown[index] for index in indices):
+            patches = prod(file.tiling.tile) // vision.tower.patch**2
+            series = (file.tiling, at) if fuse else None
+            tiles.append(Tile(patches, partial(file.tile, at), Future(), series))
+        run = Dispatch(vision, hidden, self.encoder, self.peers).run
+        self._workers.submit(run, tiles).add_done_callback(partial(_pass_on_error, tiles))
+        return [tile.embeddings for tile in tiles]
+
+
+def _pass_on_error(tiles: Sequence[Tile], run: Future[None]) -> None:
+    """A bug must not leave a request waiting: it reaches the scheduler, which ends the engine."""
+    if error := run.exception():
+        fail(tiles, error)

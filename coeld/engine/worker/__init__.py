@@ -1,0 +1,1 @@
+"""The worker process, which runs everything that needs ONNX Runtime or Pillow."""

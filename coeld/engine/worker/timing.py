@@ -1,0 +1,286 @@
+"""Measures how fast the kernels of this device run, on synthetic weights.
+
+The weights are larger than most second level caches. Each kernel runs a few times and the best run
+counts. What matters most is measured first, because nothing is begun after `LIMIT_S`.
+
+A *cut* is an exchange of activations with another device. It costs more than the network takes,
+because the processor's caches are full of weights. So a row is sent over loopback after weights
+were read.
+"""
+
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coeld.engine.model.graphs import STEP, Graph, attention, linear_graph, part_row, some_experts
+from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
+from coeld.engine.model.native import read_memory, structs
+from coeld.engine.model.native.sessions import CpuSession, OnnxRuntimeError
+from coeld.engine.model.weights import Weights
+from coeld.host.cgroups import cpu_cores
+from coeld.settings.engine import Backend
+from coeld.store.onnx_blobs import expert_blob
+from coeld.store.shape import (
+    MatrixFormat,
+    Rope,
+    Shape,
+    expert_matrices,
+    tensor_bytes,
+    trunk_matrices,
+)
+from coeld.wire.ipc.kernels import KINDS, ROWS, Kernels, Kind, Timing
+
+LIMIT_S: Final = 1.2
+"""No kernel is begun after this time, so the whole measurement takes less than 2 s."""
+REPEATS: Final = 5
+RUN_S: Final = 0.08
+"""One kernel with one number of rows is repeated for at most this long."""
+
+FORM: Final = MatrixFormat(8, 64)
+WIDTH: Final = 1024
+SHAPE: Final = Shape(
+    family="none",
+    layers=4,
+    hidden=WIDTH,
+    heads=16,
+    kv_heads=8,
+    head_dim=64,
+    experts=16,
+    top_k=8,
+    expert_width=512,
+    vocab=32768,
+    context_max=512,
+    norm_epsilon=1e-6,
+    rope=Rope(()),
+    attention_scale=1 / 8,
+)
+
+CUTS: Final = 24
+COLD_BYTES: Final = 32 << 20
+"""This much, more than most caches hold, is read before each cut."""
+OVERHEAD: Final = 7
+"""An engine's encrypted call takes this many times the best time of plain sockets (fitted)."""
+WITHIN_S: Final = 5.0
+REST_S: Final = 0.01
+"""Under a quota of less than a core, each cut first rests this long, so that the quota refills."""
+
+
+def measure(
+    clock_mhz: int = 0,
+    limit_s: float = LIMIT_S,
+    stop: Callable[[], bool] = lambda: False,
+    backend: Backend = "native",
+) -> Kernels | None:
+    """Time experts and dense matrices with one row, then with many, and the rest while there is
+    time. Returns None if `stop`, which is called before each kernel, returns true."""
+    made: dict[Kind, Callable[[int], Timing]] = {}
+    if backend == "onnxruntime":
+        with suppress(OnnxRuntimeError):  # then a model's experts stay native, too
+            made["experts"] = _experts([*map(_as_session, _layer())])
+    found: dict[Kind, list[Timing]] = {kind: [] for kind in KINDS}
+    until = time.monotonic() + limit_s
+    one, *_, many = ROWS
+    basic: tuple[Kind, ...] = ("experts", "dense")
+    order: list[tuple[Kind, int]] = [(kind, rows) for rows in (one, many) for kind in basic]
+    order += [("attention", rows) for rows in (one, many)]
+    order += [(kind, rows) for rows in ROWS[1:-1] for kind in KINDS]
+    for kind, rows in order:
+        if found["experts"] and found["dense"] and time.monotonic() >= until:
+            break
+        if stop():
+            return None
+        if kind not in made:
+            made[kind] = MAKERS[kind]()
+        found[kind].append(made[kind](rows))
+    timings = {kind: tuple(sorted(ran, key=lambda t: t.rows)) for kind, ran in found.items()}
+    return Kernels(timings, clock_mhz, cut_us(), backend=backend)
+
+
+# ---- the kernels ----------------------------------------------------------------------------
+
+
+def _matrix(name: str, n: int, k: int) -> dict[str, NDArray[Any]]:
+    """Make the tensors of a matrix (n, k)."""
+    w = np.full((n, k), 129, np.uint8)
+    return {f"{name}.w": w, f"{name}.s": np.full((n, k // FORM.block), 1e-3, np.float32)}
+
+
+def _layer() -> list[Weights]:
+    """Make the experts of one layer of SHAPE, which together are larger than caches."""
+    return [
+        Weights.made(
+            {
+                name: value[None]
+                for each in expert_matrices(SHAPE)
+                for name, value in _matrix(*each).items()
+            }
+        )
+        for _ in range(SHAPE.experts)
+    ]
+
+
+def _as_session(expert: Weights) -> Weights:
+    session = CpuSession(b"".join(expert_blob(expert.tensors, SHAPE).pieces), gated=True)
+    session.run(np.ones((1, WIDTH), np.float32), WIDTH)
+    return Weights(expert.ref, {}, [session])
+
+
+def _boxed(*matrices: tuple[str, int, int]) -> dict[str, NDArray[Any]]:
+    """Make the tensors of matrices that are not experts'."""
+    return {
+        name: value.reshape(len(value), -1, FORM.block) if name.endswith(".w") else value
+        for each in matrices
+        for name, value in _matrix(*each).items()
+    }
+
+
+def _dense() -> Callable[[int], Timing]:
+    weights = Weights.made(_boxed(("m", SHAPE.vocab, WIDTH)))
+    size = tensor_bytes(weights.ref)
+    graph = linear_graph(weights, "m", SHAPE.vocab, WIDTH)
+
+    def run(rows: int) -> Timing:
+        x = np.ones((rows, WIDTH), np.float32)
+        return Timing(rows, _best_us(lambda turn: graph.run(x)), size, size * rows)
+
+    return run
+
+
+def _experts(made: list[Weights]) -> Callable[[int], Timing]:
+    """Time a layer of experts as coeld.engine.model.experts runs it. Rows choose in turn, so that
+    one row does not find the experts of the run before in a cache."""
+    size = tensor_bytes(made[0].ref)
+    compute = some_experts(SHAPE, made)
+
+    def run(rows: int) -> Timing:
+        x, feeds = np.ones((rows, WIDTH), np.float32), []
+        for turn in range(SHAPE.experts // SHAPE.top_k):
+            first = (np.arange(rows)[:, None] + turn) * SHAPE.top_k
+            chosen = (first + np.arange(SHAPE.top_k)) % SHAPE.experts
+            gates = np.zeros((rows, SHAPE.experts), np.float32)
+            np.put_along_axis(gates, chosen, 1 / SHAPE.top_k, axis=1)
+            feeds.append(gates)
+        read = min(SHAPE.experts, rows * SHAPE.top_k) * size
+        us = _best_us(lambda turn: compute(x, feeds[turn % len(feeds)]))
+        return Timing(rows, us, read, rows * SHAPE.top_k * size)
+
+    return run
+
+
+def _attention() -> Callable[[int], Timing]:
+    """Time the projections, rotary embedding and attention of a few layers, one after the other."""
+    matrices, norm = trunk_matrices(SHAPE), {"attention_norm": np.ones(WIDTH, np.float32)}
+    balance = {"balance": np.ones((SHAPE.kv_heads, SHAPE.head_dim), np.float32)}
+    layers = [Weights.made(_boxed(*matrices) | norm | balance) for _ in range(SHAPE.layers)]
+    graph = Graph(WIDTH)
+    cached = SHAPE.context_max
+    room = cached + ROWS[-1]
+    for layer, weights in enumerate(layers):
+        attention(graph, SHAPE, 1, layer, weights)
+    turns = np.ones((room, SHAPE.head_dim // 2), np.float32)
+    table = np.stack([graph.struct(each, part_row(each, matrices)) for each in layers])
+    blocks = np.ones((SHAPE.layers, SHAPE.kv_heads, 2, PAGE_TOKENS, SHAPE.head_dim), np.float16)
+    pages = np.tile(np.append(np.zeros(32, np.float16), blocks), (-(-room // PAGE_TOKENS), 1))
+    offsets = blocks.strides[0] * np.arange(SHAPE.layers)
+    read = sum(tensor_bytes(w.ref) for w in layers) + blocks.nbytes * cached // PAGE_TOKENS
+
+    def run(rows: int) -> Timing:
+        addresses = np.array([(page.ctypes.data, offsets.ctypes.data) for page in pages])
+        segment = np.array(structs.KernelSegment(addresses.ctypes.data, cached, rows), np.int64)
+        arguments = structs.Pass(
+            0, table.ctypes.data, page=(16, pages.strides[0] - blocks.nbytes), step=STEP
+        )
+        arguments.cosine = arguments.sine = turns.ctypes.data
+        arguments.segments, arguments.segment_count = segment.ctypes.data, 1
+        x = np.ones((rows, WIDTH), np.float32)
+        us = _best_us(lambda turn: graph.run(x, arguments))
+        return Timing(rows, us, read, rows * read)
+
+    return run
+
+
+MAKERS: Final[dict[Kind, Callable[[], Callable[[int], Timing]]]] = {
+    "dense": _dense,
+    "experts": lambda: _experts(_layer()),
+    "attention": _attention,
+}
+
+
+def _best_us(run: Callable[[int], object]) -> int:
+    """Return the microseconds of the quickest of a few runs, each of which gets its number.
+
+    Where a quota allows fewer cores than that uses, it is one of many in a row that counts: what
+    fits into a quota's grant says nothing of these, which pause, and begin again with cold caches.
+    """
+    until, allowed, found = time.perf_counter() + RUN_S, cpu_cores(), []
+    for turn in range(REPEATS):
+        found.append(_timed(run, range(turn, turn + 1)))
+        if time.perf_counter() > until:
+            break
+    best_s, used_s = min(found)
+    if allowed and used_s > allowed * best_s:
+        turns = range(max(2, round(RUN_S * allowed / used_s)))
+        all_s, used_s = _timed(run, turns)
+        best_s = max(all_s, used_s / allowed) / len(turns)
+    return max(1, round(best_s * 1e6))
+
+
+def _timed(run: Callable[[int], object], turns: range) -> tuple[float, float]:
+    """Return the wall time and the CPU time of these runs, in seconds."""
+    started, started_cpu = time.perf_counter(), time.process_time()
+    for turn in turns:
+        run(turn)
+    return time.perf_counter() - started, time.process_time() - started_cpu
+
+
+# ---- a cut ----------------------------------------------------------------------------------
+
+
+def cut_us() -> int:
+    """Return the microseconds that a cut costs a device for one row, or 0 if it cannot be
+    measured."""
+    try:
+        with (
+            socket.create_server(("127.0.0.1", 0)) as server,
+            socket.create_connection(server.getsockname(), WITHIN_S) as near,
+            server.accept()[0] as far,
+        ):
+            row_us = _there_and_back_us(near, far)
+    except OSError:  # no loopback, or nothing comes through it in time
+        return 0
+    return max(1, round(OVERHEAD * row_us / min(1.0, cpu_cores() or 1.0)))
+
+
+def _there_and_back_us(near: socket.socket, far: socket.socket) -> float:
+    """Return the shortest of a few round trips of a row, to a thread that echoes it."""
+    row, weights, found = bytes(4 * WIDTH), np.ones(COLD_BYTES // 4, np.float32), []
+    for end in near, far:
+        end.settimeout(WITHIN_S)
+        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    def echo() -> None:
+        with suppress(OSError):  # the other end then times out too, and reports it
+            while rows := far.recv(len(row), socket.MSG_WAITALL):
+                far.sendall(rows)
+
+    thread = threading.Thread(target=echo, name="timing.echo")
+    thread.start()
+    try:
+        for _ in range(CUTS):
+            read_memory(weights)
+            if 0 < cpu_cores() < 1:
+                time.sleep(REST_S)
+            began_s = time.perf_counter()
+            near.sendall(row)
+            near.recv(len(row), socket.MSG_WAITALL)
+            found.append(time.perf_counter() - began_s)
+    finally:
+        near.shutdown(socket.SHUT_RDWR)
+        thread.join()
+    return min(found) * 1e6

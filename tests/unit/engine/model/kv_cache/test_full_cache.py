@@ -1,0 +1,95 @@
+"""Requests that take all the KV cache of a tensor-parallel group."""
+
+from random import Random
+
+import pytest
+
+from coeld.engine.core.request import Request
+from coeld.engine.model.kv_cache import page_format
+from coeld.errors import Overloaded
+from coeld.store.store import Store
+from lab.engines.span_devices import A, B, D, gathered, random_tokens, released
+from lab.models.importing import import_file
+from lab.models.tiny_gguf import write_tiny_llama
+from tests.unit.engine.model.kv_cache.test_page_format import use_os_page
+
+PROMPT, PAGES = random_tokens(Random(0), 420), 7
+
+
+class Outcome:
+    error: Exception | None = None
+
+    def token(self, _token: int) -> bool:
+        return False
+
+    def done(self, _request: Request, _reason: str) -> None:
+        pass
+
+    def failed(self, _request: Request, error: Exception) -> None:
+        self.error = error
+
+
+@pytest.fixture(scope="module")
+def tiny_store(tmp_path_factory) -> Store:
+    """The model's shards are large enough to take separate OS pages of 16 KB."""
+    root = tmp_path_factory.mktemp("wide")
+    source = write_tiny_llama(root / "tiny.gguf", layers=3, hidden=128, kv_heads=4, width=1024)
+    import_file(store := Store(root / "store"), source, "tiny")
+    return store
+
+
+@pytest.fixture(scope="module")
+def tiny(tiny_store):
+    return tiny_store.manifest("tiny")
+
+
+@pytest.fixture
+def two(request, device, monkeypatch):
+    """Each has memory for its own shards of PAGES pages, and no more. A parameter sets the least
+    size of an OS page."""
+    os_page = max(page_format.OS_PAGE, getattr(request, "param", 0))
+    use_os_page(monkeypatch, os_page)
+    devices = gathered([device(A), device(B)])
+    devices[0].until(devices[0].submit(2), 1)
+    for kv in (each.model.kv for each in devices):
+        (table,) = kv._tables
+        kv.limit_bytes = PAGES * table.share.kv.bit_count() * os_page
+    devices[0].finish()
+    return devices
+
+
+def test_copies_give_way_to_the_longest_request_and_to_its_next_turn(two, device) -> None:
+    first = two[0].ask(10, PROMPT, cache_prompt=True)
+    assert first.listener.tokens == device(D).answer(10, PROMPT)
+    assert released(*two)
+    second = two[0].ask(10, [*first.tokens, 5], cache_prompt=True)
+    assert (second.generated, second.stats.reused) == (10, len(first.tokens) - 1)
+
+
+def test_cached_prefixes_lose_their_copies_before_their_keys_and_values(two) -> None:
+    prompts = [random_tokens(Random(seed), 120) for seed in range(3)]
+    for prompt in prompts:
+        two[0].ask(1, prompt, cache_prompt=True)
+        assert released(*two)
+    assert [two[0].ask(1, each, cache_prompt=True).stats.reused for each in prompts] == [119] * 3
+
+
+def test_shards_that_a_standby_has_computed_give_way_when_their_owner_is_back(two, device) -> None:
+    expected = device(D).answer(10, PROMPT)
+    gathered(two[:1])[0].ask(1, PROMPT[:190], cache_prompt=True)
+    assert gathered(two)[0].ask(10, PROMPT, cache_prompt=True).listener.tokens == expected
+
+
+@pytest.mark.parametrize("two", [4096, 16_384], indirect=True)
+def test_a_context_that_no_longer_fits_ends_with_its_cause_and_a_shorter_one_goes_on(two, device):
+    long = Request("long", PROMPT[:300], 50, Outcome())
+    two[0].scheduler.submit(long)
+    two[0].scheduler.patience_s = 0.2
+    short = two[0].until(two[0].submit(40), 5)
+    two[0].until(long, 1)
+    computed = long.stats.computed_tokens
+    gathered(two[:1])[0].finish()
+    assert isinstance(long.listener.error, Overloaded)
+    assert "A device has left, and the others have no memory for 30" in str(long.listener.error)
+    assert long.stats.computed_tokens == computed, "it does not prefill in vain"
+    assert short.listener.tokens == device(D).answer(40)

@@ -1,0 +1,95 @@
+"""The page tree against a plain oracle: every token's slot holds a hash of its whole prefix."""
+
+import gc
+from random import Random
+
+import numpy as np
+import pytest
+
+from coeld.engine.model.batch import PRIVATE
+from coeld.engine.model.kv_cache import kv_cache
+from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS, KVCache
+from coeld.engine.model.kv_cache.page_format import OS_PAGE
+from coeld.errors import CacheFull
+from coeld.host.heap import give_memory_back, resident_bytes
+from tests.harness.seeds import seeds
+
+
+def share_of(kv: KVCache, manifest, layers=slice(None)):
+    shards = np.zeros((manifest.shape.layers, manifest.shards), np.bool_)
+    shards[layers] = True
+    return kv.formats[16].share(shards)
+
+
+def slots(page):
+    return page.memory[page.format.for_kernels[1] // OS_PAGE].view(np.int64)
+
+
+def write(kv: KVCache, table, keys: list[int], position: int) -> None:
+    """What the kernels do."""
+    kv.extend(table, position, keys[position:])
+    for at in range(position, len(keys)):
+        page, offset = table.pages[at // PAGE_TOKENS], at % PAGE_TOKENS
+        slots(page)[offset] = hash(tuple(keys[: at + 1]))
+        np.maximum(page.filled[:, :-1], offset + 1, out=page.filled[:, :-1])
+
+
+def holds(table, keys: list[int]) -> bool:
+    found = [slots(table.pages[at // PAGE_TOKENS])[at % PAGE_TOKENS] for at in range(table.length)]
+    return found == [hash(tuple(keys[: at + 1])) for at in range(table.length)]
+
+
+def pages_below(page) -> list:
+    return [each for child in page.children for each in (child, *pages_below(child))]
+
+
+@pytest.mark.parametrize("seed", seeds(range(30), quick=8))
+def test_a_sequence_always_finds_its_own_prefix_and_every_byte_is_counted(tiny, seed) -> None:
+    rng, kv, live, history = Random(seed), KVCache(tiny), {}, [[]]
+    share = share_of(kv, tiny)
+    kv.limit_bytes = rng.choice((6, 12, 1000)) * share.kv.bit_count() * OS_PAGE
+    for number in range(120):
+        if len(live) < 4 and rng.random() < 0.4:
+            keys = rng.choice(history)[: rng.randrange(200)]
+            table = kv.open(number, share, keys, False)
+            live[table] = keys[: table.length]
+        elif live and rng.random() < 0.8:
+            table = rng.choice([*live])
+            position = max(0, table.length - rng.choice((0, 0, 0, 3, 70)))
+            keys = live[table][:position] + rng.choices((1, 2), (9, 1), k=rng.choice((1, 5, 70)))
+            try:
+                write(kv, table, keys, position)
+                live[table] = keys
+                history.append(keys)
+            except CacheFull:
+                kv.release(table)
+                del live[table]
+        elif live:
+            kv.release(live.popitem()[0], ended=True)
+        assert all(holds(table, keys) for table, keys in live.items()), f"{seed=} {number=}"
+        pages = [page for root in kv._roots.values() for page in pages_below(root)]
+        assert kv.bytes == sum(page.bytes for page in pages) <= kv.limit_bytes
+        assert {*kv._unpinned} == {page for page in pages if not page.users}
+
+
+def test_counted_bytes_are_what_the_system_sees(tiny) -> None:
+    gc.collect()
+    give_memory_back()
+    kv, before = KVCache(tiny), resident_bytes()
+    table = kv.open(1, share_of(kv, tiny, slice(1)), [], False)
+    kv.extend(table, 0, [1] * 2000 * PAGE_TOKENS)
+    assert kv.bytes < 2000 * kv.formats[16].saved / 2, "only one layer of three"
+    assert resident_bytes() - before == pytest.approx(kv.bytes, rel=0.25)
+
+
+def test_private_pages_wait_for_their_request_but_not_for_ever(tiny, monkeypatch) -> None:
+    kv = KVCache(tiny)
+    for number, tag in enumerate((0, PRIVATE)):
+        write(kv, table := kv.open(number, share_of(kv, tiny), [], False), [tag | 1] * 100, 0)
+        kv.release(table)
+    both = kv.bytes
+    kv.expire()
+    assert kv.bytes == both
+    monkeypatch.setattr(kv_cache, "ORPHAN_S", 0)
+    kv.expire()
+    assert kv.bytes == both / 2

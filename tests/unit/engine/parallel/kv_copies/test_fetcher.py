@@ -1,0 +1,191 @@
+"""Fetching KV pages between real engines: what is reused, and what a stuck source costs."""
+
+import threading
+import time
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from coeld.engine.model.batch import RowCount
+from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
+from coeld.engine.parallel.kv_copies import fetcher
+from coeld.engine.parallel.kv_copies.copier import Copier
+from coeld.engine.parallel.transport import frames
+from lab.engines.layouts import Span
+from lab.engines.span_devices import (
+    LAYERS,
+    A,
+    B,
+    C,
+    becomes,
+    copied,
+    random_tokens,
+    released,
+    routed,
+)
+from tests.unit.engine.model.kv_cache import test_checkpoints as recurrent
+from tests.unit.engine.model.kv_cache.test_checkpoints import begin, turn
+
+FULL = 4 * PAGE_TOKENS
+PROMPT, OTHER = (random_tokens(Random(seed), FULL + 9) for seed in range(2))
+ROUTES = {"replicas": (), "stage": [Span(B, 0, LAYERS)], "group": [Span((A, B), 0, LAYERS)]}
+exact = recurrent.exact
+
+
+@pytest.fixture
+def no_copies(monkeypatch) -> None:
+    monkeypatch.setattr(Copier, "_copy", lambda *_: True)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The fetches' time moves only when the test moves it."""
+    made = SimpleNamespace(now_s=time.monotonic(), monotonic=lambda: made.now_s)
+    monkeypatch.setattr(fetcher, "time", made)
+    return made
+
+
+@pytest.fixture
+def thaw():
+    event = threading.Event()
+    yield event
+    event.set()
+
+
+def intercept(device, kind, before) -> list:
+    """Call `before` whenever the device gets a copy request of this kind. Return those so far."""
+    seen, make = [], device.model.copier.service
+
+    def service():
+        inner = make()
+
+        def handle(request):
+            if isinstance(request, kind):
+                seen.append(request)
+                before()
+            return inner.handle(request)
+
+        return SimpleNamespace(handle=handle)
+
+    device.model.copier.service = service
+    return seen
+
+
+def finishes(asked) -> bool:
+    return becomes(lambda: asked.scheduler.turn() or not asked.scheduler.active)
+
+
+@pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)
+def test_a_stuck_bystander_delays_one_new_prompt_and_no_running_answer(
+    device, exact, no_copies, clock, thaw, route
+) -> None:
+    asked, other, stuck = routed([device(node, call_deadline_s=600) for node in (A, B, C)], route)
+    listings = intercept(stuck, frames.ListCopies, thaw.wait)
+    running = asked.until(begin(asked, PROMPT[:9], 20), 2)
+    new = begin(asked, PROMPT)
+    asked.until(running, 20)
+    ranks = 2 if route is ROUTES["group"] else 1
+    assert becomes(lambda: len(listings) == ranks)
+    assert new.sequence is None
+    clock.now_s += 4 * 600
+    assert finishes(asked)
+    later = begin(asked, OTHER)
+    assert finishes(asked)
+    assert len(listings) == ranks, "it is not asked again"
+    assert all(map(exact, (running, new, later)))
+    assert (asked.failed, asked.scheduler.router.avoided) == ([], {})
+    thaw.set()
+    assert becomes(lambda: not asked.model.fetcher.late() | other.model.fetcher.late())
+
+
+def test_the_next_turn_on_another_replica_is_cached_beside_a_stuck_one(
+    device, exact, no_copies, clock, thaw
+) -> None:
+    stuck, first, second = routed([device(node) for node in (A, B, C)])
+    history = turn(first, PROMPT).tokens
+    intercept(stuck, frames.CopyRequest, thaw.wait)
+    request = turn(second, history + OTHER[:PAGE_TOKENS])
+    assert request.stats.reused == FULL
+    assert exact(request)
+
+
+@pytest.mark.parametrize(("page_s", "reused_pages"), [(5.0, 4), (2.0, 1)])
+def test_pages_are_awaited_only_while_they_come_faster_than_they_are_computed(
+    device, exact, no_copies, clock, page_s, reused_pages
+) -> None:
+    """Each page takes 4 s to arrive, which is within the call deadline."""
+    holder, asked = routed([device(A), device(B)])
+    turn(holder, PROMPT)
+    allowed = threading.Semaphore(0)
+    fetches = intercept(holder, frames.FetchCopy, allowed.acquire)
+    asked.scheduler.times.prefill_token_s = page_s / PAGE_TOKENS
+    request = begin(asked, PROMPT)
+    asked.scheduler.turn()
+    for page in range(min(4, reused_pages + 1)):
+        assert becomes(lambda page=page: len(fetches) > page)
+        clock.now_s += 4
+        assert becomes(lambda: not asked.scheduler._opener.next_poll_s)
+        asked.scheduler.turn()
+        assert (request.sequence is None) == (page < reused_pages)
+        allowed.release()
+    assert finishes(asked)
+    assert request.stats.reused == reused_pages * PAGE_TOKENS
+    assert asked.model.fetcher.late() == ({A} if reused_pages < 4 else set())
+    assert exact(request)
+
+
+def test_a_request_that_is_cancelled_during_its_fetch_leaves_nothing(
+    device, no_copies, clock, thaw
+) -> None:
+    holder, asked = routed([device(A), device(B)])
+    turn(holder, PROMPT)
+    fetches = intercept(holder, frames.FetchCopy, lambda: len(fetches) < 2 or thaw.wait())
+    request = begin(asked, PROMPT)
+    asked.scheduler.turn()
+    assert becomes(lambda: len(fetches) == 2)
+    request.cancelled.set()
+    asked.finish()
+    assert released(asked)
+    assert becomes(lambda: not any(each.name == "fetch" for each in threading.enumerate()))
+
+
+def test_a_device_that_starts_after_a_flush_fetches_what_came_since(device, clock) -> None:
+    holder, asked = device(A), device(B)
+    holder.model.kv.flush()
+    turn(holder, PROMPT)
+    holder.model.copier.close()
+    routed([holder, asked])
+    assert turn(asked, PROMPT).stats.reused == FULL
+
+
+def test_the_copier_gives_up_on_a_stuck_standby(device, thaw, monkeypatch) -> None:
+    monkeypatch.setattr("coeld.engine.parallel.kv_copies.copier.REPLY_DEADLINES", 0.02)
+    stuck, owner = routed([device(A), device(B)], ROUTES["stage"])
+    listings = intercept(stuck, frames.CopyRequest, thaw.wait)
+    turn(owner, PROMPT[:70])
+    assert becomes(lambda: listings)
+    assert copied(owner)
+
+
+@pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)
+def test_pages_that_onnx_runtime_had_a_part_in_serve_no_native_route(device, exact, route) -> None:
+    devices = native, inexact = routed([device(A), device(B)], route)
+    inexact.model.use_backend("onnxruntime")
+    asked = native if route else inexact
+    assert turn(asked, PROMPT).stats.rows[RowCount.ONNXRUNTIME]
+    assert turn(asked, PROMPT).stats.reused >= FULL
+    assert copied(*routed(devices))
+    request = turn(native, PROMPT)
+    assert request.stats.reused == 0
+    assert exact(request)
+
+
+def test_a_running_answer_keeps_its_pages_when_a_native_standby_takes_over(device) -> None:
+    asked, lost = routed([device(A), device(B)], ROUTES["stage"])
+    lost.model.use_backend("onnxruntime")
+    request = asked.until(begin(asked, PROMPT), 3)
+    assert copied(lost)
+    lost.close()
+    asked.finish()
+    assert request.stats.computed_tokens < len(PROMPT) + PAGE_TOKENS

@@ -1,0 +1,102 @@
+"""An answer that another coordinator takes over at any token has the same output. No model runs:
+the logits are scripted, or drawn from the position."""
+
+from collections.abc import Callable, Sequence
+from random import Random
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from coeld.engine.core.sampler import Sampler
+from coeld.engine.serving.answer import request_for
+from coeld.engine.serving.text.tokenizer import ModelText
+from coeld.wire import requests as events
+from coeld.wire.requests import GenerationRequest, OutputFormat, Relayed
+from tests.harness.chat_models import CONTEXT, FAMILIES, CollectedAnswer, closing_bias
+from tests.unit.engine.serving.text.test_schemas import ASK, INTEGER, STRING, object_of
+from tests.unit.engine.serving.text.test_slips import (
+    TEXTS,
+    offering,
+    printed,
+    random_calls,
+    slipped,
+    written,
+)
+
+SCHEMA = object_of("a", "b", a=STRING, b=INTEGER)
+SAMPLED = replace(ASK, temperature=1.0, seed=3, max_tokens=40, frequency_penalty=0.5)
+ASKS = {
+    "reasoning": ("qwen-thinking", SAMPLED),
+    "whole": ("qwen-thinking", replace(SAMPLED, stream=False, stop=("e a",))),
+    "schema": ("qwen", replace(SAMPLED, form=OutputFormat(kind="json_schema", value=SCHEMA))),
+    "call": ("qwen", replace(SAMPLED, tools=offering(SCHEMA).tools, tool_choice="required")),
+    "echo": ("qwen", replace(SAMPLED, messages=None, prompt="One two", echo=True, logprobs=2)),
+}
+Logits = Callable[[int], np.ndarray]
+
+
+def answer(
+    text: ModelText, ask: GenerationRequest, logits: Logits, inherited: Sequence[int] = ()
+) -> list:
+    heard = CollectedAnswer()
+    relayed = Relayed(context_tokens=0, image_pixels_max=0, tokens=tuple(inherited))
+    request = request_for(replace(ask, relayed=relayed), {}, text, CONTEXT, 0, heard, heard)
+    reason = None
+    for token in inherited:
+        reason = request.inherit(token, text.manifest.shape.vocab)
+    while not reason:
+        reason = request._emit(request.sampler.choose(logits(request.generated)))
+    request.listener.done(request, reason)
+    return heard.events
+
+
+def output(heard: list) -> tuple:
+    def joined(*kinds: type) -> str:
+        return "".join(event.text for event in heard if isinstance(event, kinds))
+
+    scores = [each for e in heard if isinstance(e, events.TextDelta) for each in e.logprobs]
+    names = [event.name for event in heard if isinstance(event, events.CallBegun)]
+    texts = map(joined, (events.TextDelta, events.Reasoning, events.Arguments))
+    return *texts, scores, names, heard[-1]
+
+
+def check_cuts(text: ModelText, ask: GenerationRequest, logits: Logits, every: int) -> tuple:
+    """Interrupt the answer after some of its TokensSent, and after the last."""
+    whole = answer(text, ask, logits)
+    cuts = [at + 1 for at, event in enumerate(whole) if isinstance(event, events.TokensSent)]
+    for cut in cuts[::-every]:
+        sent = (event.tokens for event in whole[:cut] if isinstance(event, events.TokensSent))
+        rest = answer(text, ask, logits, [token for tokens in sent for token in tokens])
+        assert output(whole[:cut] + rest) == output(whole), f"cut={cut}"
+    assert cuts
+    return output(whole)
+
+
+@pytest.mark.parametrize("kind", ASKS)
+def test_a_sampled_answer_goes_on_with_the_same_output(family, monkeypatch, kind) -> None:
+    monkeypatch.setattr("coeld.engine.serving.answer.REPORT_S", 0)
+    name, ask = ASKS[kind]
+    text = family(name)
+
+    def logits(position: int) -> np.ndarray:
+        return np.random.default_rng(position).random(text.manifest.shape.vocab, np.float32)
+
+    bias = closing_bias(text, 8) if kind in ("schema", "call") else {}
+    ask = replace(ask, logit_bias=bias, max_tokens=120 if bias else 40)
+    content, reasoning, arguments, *_ = check_cuts(text, ask, logits, every=7)
+    assert {"reasoning": reasoning, "whole": reasoning, "call": arguments}.get(kind, content)
+
+
+@pytest.mark.parametrize("name", FAMILIES)
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 9))]
+)
+def test_a_mended_call_is_mended_again(family, monkeypatch, name, seed) -> None:
+    text, random, seen, choose = family(name), Random(f"{name} {seed}"), [], Sampler.choose
+    ask, calls = random_calls(random, text, TEXTS)
+    with monkeypatch.context() as patch:
+        patch.setattr(Sampler, "choose", lambda self, row: seen.append(row) or choose(self, row))
+        written(text, ask, slipped(random, text, calls), printed(text, calls))
+    greedy = replace(ask, temperature=0, repetition_penalty=1)
+    check_cuts(text, greedy, seen.__getitem__, every=1 + len(seen) // 4)

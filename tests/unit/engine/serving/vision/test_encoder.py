@@ -1,0 +1,68 @@
+"""What an image costs other answers: no pause while it is decoded, and memory only while in use."""
+
+import math
+import threading
+
+import msgspec
+import numpy as np
+import pytest
+
+from coeld.engine.serving.jobs import tokenize_prompt
+from coeld.engine.serving.vision import images
+from coeld.engine.serving.vision.clips import Clip
+from coeld.engine.serving.vision.encoder import VisionEncoder
+from coeld.store.store import Store
+from coeld.wire.requests import GenerationRequest, Message
+from lab.models.tiny_vision import IMAGES, write_seeing
+from tests.golden.test_offloading import opened
+from tests.golden.test_vision import FLOAT32, MARKS, add, logits_of
+from tests.unit.agent.test_engine_process import OPTIONS
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory) -> Store:
+    root = tmp_path_factory.mktemp("encoder")
+    add(made := Store(root / "store"), write_seeing(root / "source", "idefics3"), *FLOAT32)
+    return made
+
+
+def test_a_job_returns_to_the_scheduler_while_its_image_is_decoded(store, monkeypatch) -> None:
+    go_on, decode = threading.Event(), images.decode
+    monkeypatch.setattr(images, "decode", lambda *what: go_on.wait(60) and decode(*what))
+    ask = GenerationRequest(
+        messages=(Message(role="user", content=MARKS[0]),), images={MARKS[0]: IMAGES[0]}
+    )
+    job = tokenize_prompt(opened(store).text, ask)
+    assert not next(job).done()
+    go_on.set()
+    assert next(job).tokens
+
+
+def test_the_encoder_takes_its_part_of_a_set_budget_until_it_is_idle(store) -> None:
+    model = opened(store, share=1.001)
+    model._options, offloader = msgspec.structs.replace(OPTIONS, budget_mb=1), model.offloader
+    encoder, experts = model.text.images.encoder, offloader.bytes
+    assert (logits_of(model) == logits_of(opened(store))).all()
+    offloader.settle()
+    assert encoder.bytes == model.manifest.vision.bytes < model.mapped_bytes
+    assert offloader.bytes + encoder.bytes <= 1.001 * experts
+    for still_open in (True, False):
+        encoder.close_if_idle()
+        assert bool(encoder.bytes) == still_open
+    model.measure_memory()
+    offloader.settle()
+    assert offloader.bytes == experts
+
+
+def test_the_encoder_is_verified_only_when_it_is_first_opened(store, monkeypatch) -> None:
+    vision = opened(store).manifest.vision
+    side = math.isqrt(vision.tower.pixels_min)
+    verified = []
+    monkeypatch.setattr(store, "verify", verified.append)
+    encoder = VisionEncoder(store)
+    for _ in range(2):
+        encoder.encode(vision, Clip.of(np.zeros((side, side, 3), np.uint8), vision.tower.step))
+        encoder.close_if_idle()
+        encoder.close_if_idle()
+        assert not encoder.bytes
+    assert verified == [vision.blobs()]
