@@ -10,18 +10,18 @@ from msgspec import structs
 from coeld import __version__
 from coeld.agent.bus.feed import GossipFeed
 from coeld.agent.bus.mqtt import ControlBus
+from coeld.agent.catalogue.installer import Installer
+from coeld.agent.catalogue.models import Models
 from coeld.agent.device import LocalDevice
-from coeld.agent.engine_client import EngineClient
+from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.forwarding.forwarder import Forwarder
-from coeld.agent.installer import Installer
 from coeld.agent.joining.endpoint import Endpoint, PlainEndpoint
 from coeld.agent.joining.membership import Membership
-from coeld.agent.models import Models
+from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.agent.repair.relapse_file import RelapseFile
 from coeld.agent.repair.self_repair import SelfRepair
-from coeld.agent.request_queue import RequestQueue
-from coeld.agent.verdict import protocol_split
 from coeld.agent.weights.transfers import Transfers
+from coeld.diagnosis.verdict import protocol_split
 from coeld.host.cgroups import core_share, cpu_mask, usable_cores
 from coeld.host.disk_threads import in_state_thread
 from coeld.host.places import Places

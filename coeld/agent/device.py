@@ -6,7 +6,7 @@ import socket
 from dataclasses import replace
 from typing import Final
 
-from coeld.agent.engine_client import EngineClient
+from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.host.disk import read_mb_per_s
 from coeld.host.disk_threads import Refresher
 from coeld.host.pause import Pause

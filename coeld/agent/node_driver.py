@@ -11,7 +11,7 @@ from contextlib import closing
 from typing import Final
 
 from coeld.agent.assembly import Parts
-from coeld.agent.tasks import run_until
+from coeld.agent.support.tasks import run_until
 from coeld.swarm.events import (
     AssignSlot,
     BeginRequest,

@@ -28,13 +28,13 @@ from coeld.agent.api.server.app import HttpApi
 from coeld.agent.api.server.keys import Keys
 from coeld.agent.api.stored_responses import StoredResponses
 from coeld.agent.assembly import Parts
+from coeld.agent.catalogue.first_install import FirstInstall
 from coeld.agent.device import LocalDevice
-from coeld.agent.first_install import FirstInstall
 from coeld.agent.forwarding.protocol import MemberLoad
 from coeld.agent.joining.membership import Membership
 from coeld.agent.node_driver import NodeDriver
 from coeld.agent.status_report import StatusReporter
-from coeld.agent.tasks import aligned_delay_s, cancel_and_wait, report_loop_error
+from coeld.agent.support.tasks import aligned_delay_s, cancel_and_wait, report_loop_error
 from coeld.host import state_dir
 from coeld.host.address import network_changes, served_address
 from coeld.host.disk_threads import (

@@ -13,9 +13,9 @@ from msgspec import structs
 from coeld import __version__
 from coeld.agent.api.monitoring.installs import installs
 from coeld.agent.assembly import Parts
-from coeld.agent.model_client import ModelClient
-from coeld.agent.time_left import TimeLeft
-from coeld.agent.verdict import decide, incompatible
+from coeld.agent.engine_link.model_client import ModelClient
+from coeld.agent.support.time_left import TimeLeft
+from coeld.diagnosis.verdict import decide, incompatible
 from coeld.swarm.node_status import token_time
 from coeld.wire.ipc.kernels import KernelTable
 from coeld.wire.ipc.stats import EngineStats, RequestCounts

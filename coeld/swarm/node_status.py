@@ -3,12 +3,12 @@
 import hashlib
 from typing import Final
 
+from coeld.diagnosis.problems import problems, table_at_risk
 from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import from_bytes, lot_runs
 from coeld.swarm.deployment.fleet import miss_exponent
 from coeld.swarm.deployment.standby import takeover_s
-from coeld.swarm.perception.problems import problems, table_at_risk
 from coeld.swarm.slot import Placement, Slot
 from coeld.swarm.snapshot import Offer, Swarm
 from coeld.swarm.summary import predict, route_of, summary

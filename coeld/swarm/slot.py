@@ -7,6 +7,7 @@ layout, update carries it out, and the slot advertises the outcome in its `Model
 from functools import partial
 from typing import Final, NamedTuple
 
+from coeld.diagnosis.problems import lost_table, lost_weights, problems
 from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand, NodeConfig
 from coeld.sizing.lot_sets import from_bytes, to_bytes
@@ -37,7 +38,6 @@ from coeld.swarm.events import (
 )
 from coeld.swarm.perception.decode_speed import DecodeMeter
 from coeld.swarm.perception.gossiping import Perception
-from coeld.swarm.perception.problems import lost_table, lost_weights, problems
 from coeld.swarm.perception.relapses import Relapses
 from coeld.swarm.perception.thresholds import RateMeter, moved
 from coeld.swarm.perception.workload import WorkloadMeter

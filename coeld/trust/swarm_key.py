@@ -55,7 +55,7 @@ class SwarmKey(Struct, frozen=True):
     members: tuple[MemberRow, ...] = ()
     api_keys: tuple[ApiKeyRow, ...] = ()
     removals: tuple[RemovalRow, ...] = ()
-    """Version 0.1.0 drops these three fields, so coeld.agent.replica keeps a copy."""
+    """Version 0.1.0 drops these three fields, so coeld.agent.shared_state.replica keeps a copy."""
     aliases: Aliases = ()
     """A new device gets these with the key, and saves them in its store."""
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from msgspec import to_builtins
 
+from coeld.diagnosis.system_facts import system_facts
 from coeld.engine.serving.bench import measure, prompts
 from coeld.engine.worker import calibrate
 from coeld.errors import NoModel
@@ -24,7 +25,6 @@ from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from coeld.ui.arguments import threads_of
 from coeld.ui.client import socket_of
-from coeld.ui.system_facts import system_facts
 
 Json = dict[str, Any]
 SPEEDS: Final = "prefill_tokens_per_s", "decode_tokens_per_s"

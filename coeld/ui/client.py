@@ -9,7 +9,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from coeld.agent.checks import versions
+from coeld.diagnosis.checks import versions
 from coeld.errors import CoeldError
 from coeld.host.daemon_client import CONNECT_S, TRANSIENT_ERRORS, get_status, stream_json
 from coeld.host.places import client_socket

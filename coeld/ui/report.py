@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec import json, structs
 
-from coeld.agent.verdict import present
+from coeld.diagnosis.verdict import present
 from coeld.errors import CoeldError, ConfigError
 from coeld.host.child import without_secrets
 from coeld.host.daemon_client import get_status

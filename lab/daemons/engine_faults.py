@@ -57,7 +57,7 @@ def install(name: str) -> None:
         before(HealthTable, "note", found)
 
     if "up" in sys.orig_argv:
-        from coeld.agent.http_client import HttpConnection
+        from coeld.agent.support.http_client import HttpConnection
 
         before(HttpConnection, "_connect", lambda *_: record("connected", "agent"))
     if "coeld.engine" not in sys.orig_argv:

@@ -16,7 +16,7 @@ from unittest.mock import patch
 from starlette.applications import Starlette
 
 from coeld.agent.api.coordinating import Coordinating
-from coeld.agent.engine_client import PING_S, RESTART_S, EngineClient
+from coeld.agent.engine_link.engine_client import PING_S, RESTART_S, EngineClient
 from coeld.agent.forwarding import members
 from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.forwarding.window import RequestWindow

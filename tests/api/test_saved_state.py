@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from coeld.agent.api.server.keys import Keys
-from coeld.agent.replica import Replica
+from coeld.agent.shared_state.replica import Replica
 from coeld.settings.config import load
 from coeld.trust import swarm_key
 from lab.daemons.agents import running, serving

@@ -16,7 +16,7 @@ from typing import Any
 import psutil
 import pytest
 
-from coeld.agent.engine_client import EngineClient
+from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.process import Agent
 from coeld.host.places import places
 from coeld.settings.config import load

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from coeld.agent.verdict import UNLOADED
+from coeld.diagnosis.verdict import UNLOADED
 from coeld.store.store import Store
 from coeld.wire.demand import SLOTS_MAX
 from coeld.wire.workload import DEFAULT_WORKLOAD

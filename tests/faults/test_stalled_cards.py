@@ -11,7 +11,7 @@ import pytest
 
 from coeld.agent.api.server.keys import Keys
 from coeld.agent.joining.state import REQUEST_S
-from coeld.agent.replica import Replica
+from coeld.agent.shared_state.replica import Replica
 from coeld.store.store import Store
 from coeld.trust import swarm_key
 from lab.daemons import driver

@@ -15,9 +15,9 @@ from starlette.applications import Starlette
 from starlette.requests import Request
 
 from coeld.agent.api.server.keys import Keys
-from coeld.agent.http_client import HttpPeer
 from coeld.agent.joining.membership import Membership
 from coeld.agent.joining.state import Session
+from coeld.agent.support.http_client import HttpPeer
 from coeld.host.state_dir import next_identity
 from coeld.settings.config import Config
 from coeld.settings.network import NetworkSettings, SwarmSettings

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from coeld.agent.replica import Replica
+from coeld.agent.shared_state.replica import Replica
 from coeld.swarm import events
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim.device import SimDevice, Spec

@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec import convert, inspect, to_builtins
 
-from coeld.agent.verdict import decide
+from coeld.diagnosis.verdict import decide
 from coeld.wire.status import DaemonStatus
 
 _type_info = cache(inspect.type_info)

@@ -36,9 +36,9 @@ from coeld.agent.api.server.body_budget import (
 from coeld.agent.api.server.gate import RESTRICTED, TENANT
 from coeld.agent.api.server.sockets import origin_of
 from coeld.agent.api.streaming import STREAMED, KeepAliveResponse
-from coeld.agent.models import Models
-from coeld.agent.request_queue import RequestQueue
-from coeld.agent.tasks import run_until
+from coeld.agent.catalogue.models import Models
+from coeld.agent.queueing.request_queue import RequestQueue
+from coeld.agent.support.tasks import run_until
 from coeld.errors import BadRequest, CoeldError, Overloaded
 from coeld.wire.demand import Installed
 from coeld.wire.fair_queue import Ticket

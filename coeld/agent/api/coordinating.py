@@ -18,13 +18,13 @@ from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from coeld.agent.api.answering import BODY_BYTES_MAX, IMAGES_BODY_BYTES_MAX, body_of, disconnect
-from coeld.agent.engine_client import EngineClient
+from coeld.agent.engine_link.engine_client import EngineClient
+from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.forwarding import protocol
 from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.forwarding.frame_writer import FrameWriter
 from coeld.agent.forwarding.protocol import ForwardedRequest, Frame, LoadQuery, SharedRecall
-from coeld.agent.model_client import ModelClient
-from coeld.agent.tasks import run_until
+from coeld.agent.support.tasks import run_until
 from coeld.errors import CoeldError, NoModel, Overloaded, Unavailable, Updating
 from coeld.ids import ModelHash, NodeId
 from coeld.swarm.node import Node

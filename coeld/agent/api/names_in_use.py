@@ -1,6 +1,6 @@
 """Remembers by which aliases the open models have been asked for, for Ollama's /api/ps."""
 
-from coeld.agent.models import Models
+from coeld.agent.catalogue.models import Models
 from coeld.importing.sources.names import alias_name
 from coeld.wire.demand import Installed
 

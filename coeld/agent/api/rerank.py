@@ -15,9 +15,9 @@ from starlette.routing import Route
 from coeld.agent.api.answering import Answering, RequestContext
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
 from coeld.agent.api.openai.request import read
-from coeld.agent.embedding_client import EncoderRequest
-from coeld.agent.models import Models
-from coeld.agent.request_queue import RequestQueue
+from coeld.agent.catalogue.models import Models
+from coeld.agent.engine_link.embedding_client import EncoderRequest
+from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.errors import BadRequest
 
 PATHS: Final = "/v1/rerank", "/v2/rerank", "/rerank", "/v1/reranking", "/reranking"

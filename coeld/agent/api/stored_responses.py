@@ -25,7 +25,7 @@ from coeld.agent.api.openai.responses_answer import response_id
 from coeld.agent.api.openai.responses_store import STORED_BYTES_MAX, Conversations, Excerpt
 from coeld.agent.api.server.body_budget import cost_bytes
 from coeld.agent.api.server.keys import Keys
-from coeld.agent.http_client import IDLE_S, HttpConnection, HttpPeer
+from coeld.agent.support.http_client import IDLE_S, HttpConnection, HttpPeer
 from coeld.errors import BadRequest, CoeldError, FetchFailed, Unavailable
 from coeld.ids import NodeId
 

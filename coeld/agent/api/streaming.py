@@ -8,7 +8,7 @@ from starlette.responses import StreamingResponse
 from starlette.types import Message, Send
 
 from coeld.agent.api.exchange import Exchange
-from coeld.agent.tasks import run_until
+from coeld.agent.support.tasks import run_until
 
 ALIVE_S: Final = 3.0
 """A stream is never silent for longer, so that a client can tell a dead device within 10 s."""

@@ -23,10 +23,10 @@ from coeld.agent.api.ollama.chat import Options
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
 from coeld.agent.api.openai.request import json_object, parse, read, typed
 from coeld.agent.api.server.body_budget import cost_bytes
-from coeld.agent.embedding_client import VALUES_MAX, EncoderRequest
-from coeld.agent.model_client import ModelClient
-from coeld.agent.models import Models
-from coeld.agent.request_queue import RequestQueue
+from coeld.agent.catalogue.models import Models
+from coeld.agent.engine_link.embedding_client import VALUES_MAX, EncoderRequest
+from coeld.agent.engine_link.model_client import ModelClient
+from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.errors import BadRequest
 from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Installed

@@ -27,7 +27,7 @@ from amqtt.session import Session
 
 from coeld.agent.bus.patches import Subscriptions, deliver_now
 from coeld.agent.bus.topics import Card, Topics, node_of_client
-from coeld.agent.tasks import run_until
+from coeld.agent.support.tasks import run_until
 from coeld.errors import FrameError, StartError
 from coeld.host.tcp import listen
 from coeld.ids import NodeId

@@ -21,7 +21,7 @@ import aiomqtt
 from coeld.agent.bus import link_errors
 from coeld.agent.bus.patches import close, connect_through_adapter, limit_client, write_while_open
 from coeld.agent.bus.topics import Topics, client_id
-from coeld.agent.tasks import wait_at_most
+from coeld.agent.support.tasks import wait_at_most
 from coeld.ids import NodeId
 from coeld.settings.network import Broker
 from coeld.wire.records import MESSAGE_BYTES_MAX

@@ -3,7 +3,7 @@
 import aiomqtt
 from aiomqtt.exceptions import MqttConnectError
 
-from coeld.agent.paths.advice import REJOIN
+from coeld.diagnosis.advice import REJOIN
 
 
 def forbidden(base: str) -> str:

@@ -38,7 +38,7 @@ from coeld.agent.bus.link import BrokerLink
 from coeld.agent.bus.rejections import Rejections
 from coeld.agent.bus.repeats import Repeats
 from coeld.agent.bus.topics import Card, Topics, node_of_client
-from coeld.agent.tasks import aligned_delay_s
+from coeld.agent.support.tasks import aligned_delay_s
 from coeld.errors import FrameError, StartError
 from coeld.host.address import parse_ip, resolve
 from coeld.host.tcp import Address

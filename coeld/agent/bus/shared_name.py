@@ -26,8 +26,8 @@ from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from coeld import state_files
 from coeld.agent.bus.discovery import opened
-from coeld.agent.paths.advice import has_other_key
-from coeld.agent.tasks import aligned_delay_s, run_until
+from coeld.agent.support.tasks import aligned_delay_s, run_until
+from coeld.diagnosis.advice import has_other_key
 from coeld.host.address import network_changes, served_address
 from coeld.host.disk_threads import queue_state_write
 from coeld.settings.api import ApiSettings

@@ -6,8 +6,8 @@ import logging
 from collections.abc import Collection
 from typing import Final
 
-from coeld.agent.embedding_client import EncoderRequest
-from coeld.agent.engine_client import EngineClient
+from coeld.agent.engine_link.embedding_client import EncoderRequest
+from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.forwarding import protocol
 from coeld.agent.forwarding.choice import RequestOutline, encoder_candidates, tokens_of
 from coeld.agent.forwarding.chooser import PendingChoice

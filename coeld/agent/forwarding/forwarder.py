@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.forwarding import protocol
 from coeld.agent.forwarding.choice import RequestOutline, candidates, outline_of
 from coeld.agent.forwarding.chooser import Chooser, PendingChoice
@@ -19,8 +20,7 @@ from coeld.agent.forwarding.continuation import Continuation
 from coeld.agent.forwarding.ledger import Ledger
 from coeld.agent.forwarding.members import Awaited, MemberCalls
 from coeld.agent.forwarding.protocol import ForwardedRequest, Frame
-from coeld.agent.http_client import HttpPeer
-from coeld.agent.model_client import ModelClient
+from coeld.agent.support.http_client import HttpPeer
 from coeld.errors import (
     EngineGone,
     EngineHung,

@@ -10,8 +10,8 @@ import msgspec
 
 from coeld.agent.forwarding import protocol
 from coeld.agent.forwarding.protocol import Frame, LoadQuery, MemberLoad, SharedRecall
-from coeld.agent.http_client import HttpConnection, HttpPeer
-from coeld.agent.tasks import aligned_delay_s, run_until
+from coeld.agent.support.http_client import HttpConnection, HttpPeer
+from coeld.agent.support.tasks import aligned_delay_s, run_until
 from coeld.errors import FetchFailed, PeerError, PeerGone, PeerSlow
 from coeld.ids import ModelHash, NodeId
 from coeld.swarm.perception.gossiping import Perception

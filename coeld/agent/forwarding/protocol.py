@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from coeld.agent.embedding_client import EncoderRequest
+from coeld.agent.engine_link.embedding_client import EncoderRequest
 from coeld.ids import ModelHash
 from coeld.wire.conversations import RecallEntries
 from coeld.wire.demand import Counter

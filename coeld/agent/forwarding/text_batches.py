@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from coeld.agent.embedding_client import EncoderRequest
+from coeld.agent.engine_link.embedding_client import EncoderRequest
 from coeld.agent.forwarding.window import RequestWindow
 from coeld.errors import RequestError
 from coeld.wire.fair_queue import Ticket

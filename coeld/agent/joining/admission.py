@@ -26,7 +26,7 @@ from coeld.agent.joining.token_search import (
     find_members,
 )
 from coeld.agent.joining.tokens import Tokens
-from coeld.agent.tasks import aligned_delay_s
+from coeld.agent.support.tasks import aligned_delay_s
 from coeld.errors import BadRequest, ModelError, Unavailable
 from coeld.host.tcp import Address
 from coeld.settings.network import joined_address

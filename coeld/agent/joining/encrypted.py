@@ -16,8 +16,7 @@ from msgspec import structs
 
 from coeld.agent.bus.discovery import discover
 from coeld.agent.bus.mqtt import ControlBus
-from coeld.agent.engine_client import EngineClient
-from coeld.agent.http_client import HttpPeer
+from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.joining.endpoint import LOOPBACK, Endpoint, uses_mdns
 from coeld.agent.joining.membership import Membership
 from coeld.agent.joining.state import Session
@@ -25,7 +24,8 @@ from coeld.agent.paths.candidates import sharing_a_subnet
 from coeld.agent.paths.finder import PathFinder
 from coeld.agent.paths.greetings import Greeting
 from coeld.agent.paths.link_monitor import LinkMonitor
-from coeld.agent.tasks import aligned_delay_s
+from coeld.agent.support.http_client import HttpPeer
+from coeld.agent.support.tasks import aligned_delay_s
 from coeld.agent.weights.exchange import BlobServer
 from coeld.errors import StartError
 from coeld.host.address import local_addresses, network_changes

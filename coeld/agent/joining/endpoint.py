@@ -16,9 +16,9 @@ from starlette.responses import Response
 
 from coeld.agent.api.server import sockets
 from coeld.agent.bus.mqtt import ControlBus
-from coeld.agent.engine_client import EngineClient
-from coeld.agent.http_client import HttpPeer
+from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.paths.link_monitor import LinkMonitor
+from coeld.agent.support.http_client import HttpPeer
 from coeld.agent.weights.exchange import BlobServer
 from coeld.host.address import is_absent
 from coeld.host.disk_threads import import_in_thread

@@ -22,15 +22,15 @@ from starlette.routing import Route
 
 from coeld.agent.api.server.local import Act, local_route
 from coeld.agent.bus.topics import NODE_ID
-from coeld.agent.http_client import HttpPeer
 from coeld.agent.joining import unattended
 from coeld.agent.joining.removal import Removal, select
 from coeld.agent.joining.roster import RosterEntry
 from coeld.agent.joining.state import Session, SwarmState, check_not_excluded, member_key, put
 from coeld.agent.joining.table_exchange import TableExchange
 from coeld.agent.joining.tokens import Tokens
-from coeld.agent.replica import Replica
-from coeld.agent.tasks import aligned_delay_s, run_until
+from coeld.agent.shared_state.replica import Replica
+from coeld.agent.support.http_client import HttpPeer
+from coeld.agent.support.tasks import aligned_delay_s, run_until
 from coeld.errors import BadRequest, FetchFailed
 from coeld.host.disk_threads import flush_state_writes, import_in_thread
 from coeld.ids import NodeId

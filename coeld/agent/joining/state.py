@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec import Struct, structs
 
-from coeld.agent import http_client
 from coeld.agent.joining.roster import Roster
-from coeld.agent.replica import Replica
+from coeld.agent.shared_state.replica import Replica
+from coeld.agent.support import http_client
 from coeld.errors import BadRequest
 from coeld.host.disk_threads import flush_state_writes, queue_state_write
 from coeld.host.state_dir import hardware

@@ -23,9 +23,9 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from coeld.agent.http_client import HttpPeer
 from coeld.agent.joining.state import REQUEST_S, Session, SwarmState, put
-from coeld.agent.tasks import aligned_delay_s, wait_at_most
+from coeld.agent.support.http_client import HttpPeer
+from coeld.agent.support.tasks import aligned_delay_s, wait_at_most
 from coeld.errors import FetchFailed
 from coeld.host.address import parse_ip, resolve
 from coeld.host.tcp import Address, connect

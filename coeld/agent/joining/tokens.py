@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from coeld.agent.joining.state import SwarmState, member_key
-from coeld.agent.replica import Replica
+from coeld.agent.shared_state.replica import Replica
 from coeld.errors import BadRequest, Starting
 from coeld.host.address import is_scoped
 from coeld.settings.network import joined_address

@@ -13,8 +13,8 @@ from typing import Final
 
 from coeld import state_files
 from coeld.agent.joining.state import SwarmState
-from coeld.agent.replica import Replica
-from coeld.agent.verdict import SEARCHING
+from coeld.agent.shared_state.replica import Replica
+from coeld.diagnosis.verdict import SEARCHING
 from coeld.errors import BadRequest, ModelError
 from coeld.host.disk_threads import import_in_thread
 from coeld.settings.network import SwarmSettings

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from coeld.agent.paths.advice import OTHER_KEY, REFUSED
+from coeld.diagnosis.advice import OTHER_KEY, REFUSED
 from coeld.host.address import AdapterKind
 from coeld.ids import NodeId
 from coeld.trust.credentials import device_of

@@ -13,7 +13,7 @@ from typing import Final
 
 from coeld.agent.paths import probes
 from coeld.agent.paths.links import SETTLED_S, UNSETTLED_S, LinkMeter
-from coeld.agent.tasks import EARLY_S, wait_at_most
+from coeld.agent.support.tasks import EARLY_S, wait_at_most
 from coeld.host.tcp import Address, connect, tcp_info
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import from_bytes

@@ -20,7 +20,7 @@ from coeld.agent.paths import greetings, probes
 from coeld.agent.paths.candidates import PathCandidate
 from coeld.agent.paths.choice import Path, choose, contenders, patience_s
 from coeld.agent.paths.greetings import Greeting
-from coeld.agent.tasks import wait_at_most
+from coeld.agent.support.tasks import wait_at_most
 from coeld.host.address import AdapterKind, parse_ip, resolve
 from coeld.host.tcp import Address, connect, tcp_info
 from coeld.ids import NodeId

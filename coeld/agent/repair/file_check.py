@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from coeld import state_files
-from coeld.agent import alias_file
-from coeld.agent.replica import AccessFile, DeletionsFile, parse_keys
+from coeld.agent.shared_state import alias_file
+from coeld.agent.shared_state.replica import AccessFile, DeletionsFile, parse_keys
 from coeld.errors import BadModelFile, ModelError
 from coeld.host.state_dir import Identity
 from coeld.store import folders

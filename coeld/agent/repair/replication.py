@@ -11,12 +11,12 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from coeld.agent.library import Library
-from coeld.agent.model_client import ModelClient
+from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.repair.file_check import Damage
-from coeld.agent.tasks import aligned_delay_s
+from coeld.agent.support.tasks import aligned_delay_s
 from coeld.agent.weights.adoption import adopt
 from coeld.agent.weights.exchange import fetch, fetch_manifest, lacking
+from coeld.agent.weights.library import Library
 from coeld.agent.weights.transfers import Transfers
 from coeld.errors import CoeldError, DiskFull, FetchFailed, ModelError, is_store_locked
 from coeld.store.damage import AnyManifest, files_of

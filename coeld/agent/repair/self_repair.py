@@ -16,8 +16,8 @@ from typing import Final
 
 from coeld.agent.repair.file_check import Damage, FileCheck
 from coeld.agent.repair.replication import Replication
-from coeld.agent.tasks import aligned_delay_s, wait_at_most
-from coeld.agent.verdict import DAMAGED
+from coeld.agent.support.tasks import aligned_delay_s, wait_at_most
+from coeld.diagnosis.verdict import DAMAGED
 from coeld.errors import ModelError
 from coeld.host.disk_threads import in_state_thread
 from coeld.host.places import Places

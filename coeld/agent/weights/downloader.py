@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Final, NamedTuple
 
-from coeld.agent.http_client import HttpPeer
+from coeld.agent.support.http_client import HttpPeer
 from coeld.agent.weights.disk_budget import DiskBudget
 from coeld.agent.weights.exchange import fetch, fetch_manifest, lacking
 from coeld.agent.weights.rate import Rate

@@ -37,7 +37,7 @@ from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
-from coeld.agent.http_client import HttpConnection, HttpPeer, request
+from coeld.agent.support.http_client import HttpConnection, HttpPeer, request
 from coeld.agent.weights.rate import Rate
 from coeld.errors import BadModelFile, DiskFull, FetchFailed, ModelError, UnknownModel
 from coeld.host.disk_threads import entered, finish_in_thread

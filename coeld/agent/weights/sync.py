@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
-from coeld.agent.tasks import aligned_delay_s, run_until, wait_at_most
+from coeld.agent.support.tasks import aligned_delay_s, run_until, wait_at_most
 from coeld.agent.weights.adoption import adopt
 from coeld.agent.weights.blob_index import BlobIndex
 from coeld.agent.weights.disk_budget import DiskBudget

@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import Callable
 
-from coeld.agent.engine_client import EngineClient
-from coeld.agent.http_client import HttpPeer
-from coeld.agent.model_client import ModelClient
-from coeld.agent.tasks import run_until
+from coeld.agent.engine_link.engine_client import EngineClient
+from coeld.agent.engine_link.model_client import ModelClient
+from coeld.agent.support.http_client import HttpPeer
+from coeld.agent.support.tasks import run_until
 from coeld.agent.weights.exchange import BlobServer
 from coeld.agent.weights.rate import rate_for
 from coeld.agent.weights.sync import ModelSync

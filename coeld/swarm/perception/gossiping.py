@@ -15,6 +15,7 @@ what, at which address) and `demand` (who has and wants which model).
 from collections.abc import Iterable
 from random import Random
 
+from coeld.diagnosis.problems import listed
 from coeld.ids import NodeId
 from coeld.sizing.facts import NodeConfig
 from coeld.swarm.events import Effect, Publish, Report, Send
@@ -22,7 +23,6 @@ from coeld.swarm.perception.flooding import FloodLimit
 from coeld.swarm.perception.gossip import first_record, newer, parcels
 from coeld.swarm.perception.members import FailureDetector, Member
 from coeld.swarm.perception.neighbours import NEIGHBOURS_MAX, Address, Links, neighbours_of
-from coeld.swarm.perception.problems import listed
 from coeld.swarm.perception.relapses import Relapses
 from coeld.swarm.perception.spreading import BeatSchedule, View
 from coeld.wire.copying import updated

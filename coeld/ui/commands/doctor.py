@@ -20,9 +20,11 @@ from msgspec import to_builtins
 
 import coeld
 from coeld import state_files
-from coeld.agent.checks import RESTART, WAIT, checks, is_alone, machine
 from coeld.agent.repair.file_check import FileCheck
-from coeld.agent.verdict import FIRST_MODEL, READ_ONLY
+from coeld.diagnosis.checks import RESTART, WAIT, checks, is_alone, machine
+from coeld.diagnosis.host_tuning import suggestions, swarm_suggestions
+from coeld.diagnosis.system_facts import system_facts
+from coeld.diagnosis.verdict import FIRST_MODEL, READ_ONLY
 from coeld.errors import CoeldError
 from coeld.host.adapters import connected_adapters
 from coeld.host.child import without_secrets
@@ -47,12 +49,10 @@ from coeld.store.staging import remove_unfinished, unfinished
 from coeld.store.store import SERVICE_STATE, Store, size_text
 from coeld.trust import ciphers, swarm_key
 from coeld.ui.client import add_socket_options, socket_of
-from coeld.ui.host_tuning import suggestions, swarm_suggestions
 from coeld.ui.models.conflicts import conflict_checks
 from coeld.ui.models.usability import usability_checks
 from coeld.ui.render.overview import request_text
 from coeld.ui.report import write_report
-from coeld.ui.system_facts import system_facts
 from coeld.wire.status import Check
 from coeld.wire.status_host import SensorsStatus
 

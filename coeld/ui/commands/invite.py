@@ -107,7 +107,7 @@ def _ask_daemon(path: Path, valid_s: int) -> dict[str, Any]:
 
 def _add_to_stored_swarm(folder: Path, valid_s: int) -> dict[str, Any]:
     from coeld.agent.joining.tokens import add_token
-    from coeld.agent.replica import Replica
+    from coeld.agent.shared_state.replica import Replica
 
     with locked(folder):
         replica = Replica(folder)

@@ -71,7 +71,7 @@ def join_alone(config: Config, secret: str | Token, at: str) -> tuple[str, list[
 
     from coeld.agent.joining import search, token_search, unattended
     from coeld.agent.joining.roster import Roster
-    from coeld.agent.replica import Replica
+    from coeld.agent.shared_state.replica import Replica
     from coeld.host.state_dir import locked
     from coeld.store.store import Store
 

@@ -4,7 +4,7 @@ import argparse
 
 from coeld.agent.joining import unattended
 from coeld.agent.joining.roster import Roster
-from coeld.agent.replica import Replica
+from coeld.agent.shared_state.replica import Replica
 from coeld.errors import BadRequest
 from coeld.host.daemon_client import daemon_status, post_json
 from coeld.host.places import SERVICE_SOCKET, places

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from coeld.agent.alias_file import add_aliases, read_aliases, set_own_defaults
+from coeld.agent.shared_state.alias_file import add_aliases, read_aliases, set_own_defaults
 from coeld.errors import CoeldError, UnknownModel
 from coeld.host.daemon_client import STATUS_S, daemon_status, delete, get_json
 from coeld.importing.install import PARTS, usable_source

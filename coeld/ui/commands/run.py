@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from coeld.agent.alias_file import read_aliases
+from coeld.agent.shared_state.alias_file import read_aliases
 from coeld.errors import BadRequest, ModelError
 from coeld.host.daemon_client import daemon_status
 from coeld.importing.install import usable_source

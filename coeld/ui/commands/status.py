@@ -8,8 +8,8 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
 from coeld.agent.api.monitoring.members import held_bytes
-from coeld.agent.checks import machine, network, pause, shared_name, versions
-from coeld.agent.verdict import incompatible
+from coeld.diagnosis.checks import machine, network, pause, shared_name, versions
+from coeld.diagnosis.verdict import incompatible
 from coeld.host.daemon_client import get_json, get_status
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address

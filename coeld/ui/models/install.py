@@ -5,7 +5,7 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from coeld.agent.alias_file import set_own_defaults
+from coeld.agent.shared_state.alias_file import set_own_defaults
 from coeld.errors import CoeldError
 from coeld.host.daemon_client import room_elsewhere
 from coeld.importing.install import install

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-from coeld.agent.alias_file import read_aliases
+from coeld.agent.shared_state.alias_file import read_aliases
 from coeld.errors import CoeldError, ModelError
 from coeld.host.daemon_client import get_status
 from coeld.importing.sources.catalogue import CatalogueEntry, catalogue

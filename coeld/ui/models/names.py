@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from coeld.agent.alias_file import read_aliases
+from coeld.agent.shared_state.alias_file import read_aliases
 from coeld.importing.sources.names import find_name, model_name
 from coeld.store.encoders import Encoders
 from coeld.store.store import Store

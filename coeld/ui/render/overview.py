@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from coeld.agent.api.monitoring.members import held_bytes
-from coeld.agent.checks import checks, shown_verdict
-from coeld.agent.verdict import Named, away, incompatible, present, since
+from coeld.diagnosis.checks import checks, shown_verdict
+from coeld.diagnosis.verdict import Named, away, incompatible, present, since
 from coeld.host.durations import duration_text
 from coeld.ui.render.columns import COLUMNS, shortened
 from coeld.ui.render.pace import pace_text

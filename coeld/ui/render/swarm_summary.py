@@ -3,7 +3,7 @@
 from typing import Final
 
 from coeld.agent.api.monitoring.members import name_of
-from coeld.agent.verdict import incompatible
+from coeld.diagnosis.verdict import incompatible
 from coeld.wire.ipc.stats import OffloadStats
 from coeld.wire.status import DaemonStatus
 from coeld.wire.status_node import OpenModelStatus, RolloutStatus, RoutesStatus, WorkloadStatus

@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from coeld.agent.api.monitoring.members import celsius, held_bytes, name_of
-from coeld.agent.checks import checks
+from coeld.diagnosis.checks import checks
 from coeld.errors import CoeldError
 from coeld.host.daemon_client import get_status
 from coeld.ids import NodeId

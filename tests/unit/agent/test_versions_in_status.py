@@ -3,10 +3,10 @@
 import pytest
 
 from coeld import __version__
-from coeld.agent.verdict import decide
+from coeld.diagnosis.verdict import decide
 from coeld.ui.render.overview import overview
 from tests.harness.swarm_status import swarm, typed
-from tests.unit.agent.test_verdict import ALONE, ATTIC, GARAGE, KITCHEN, NOW, SHORT, verdict_of
+from tests.unit.diagnosis.test_verdict import ALONE, ATTIC, GARAGE, KITCHEN, NOW, SHORT, verdict_of
 
 MIXED = [one | {"coeld_version": v} for one, v in ((KITCHEN, "1"), (ATTIC, "2"), (GARAGE, "2"))]
 

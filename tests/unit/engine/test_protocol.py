@@ -10,7 +10,7 @@ import pytest
 
 from coeld.agent.api.answering import BODY_BYTES_MAX
 from coeld.agent.api.openai.request import parse
-from coeld.agent.engine_client import encode_command
+from coeld.agent.engine_link.engine_client import encode_command
 from coeld.engine.serving.agent_link import AgentLink
 from coeld.errors import FrameError
 from coeld.host.json_lines import LINE_BYTES_MAX, decode_line, encode_line

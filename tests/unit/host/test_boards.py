@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.agent.checks import machine
+from coeld.diagnosis.checks import machine
 from coeld.host.cpu.clock import allowed_mhz
 from coeld.host.gpu import GpuSensor
 from coeld.host.sensors import RECENT_SAMPLES, Sensors, Speeds

@@ -17,7 +17,7 @@ import pytest
 from msgspec import to_builtins
 
 from coeld.agent.api.monitoring.metrics import exposition
-from coeld.agent.checks import machine
+from coeld.diagnosis.checks import machine
 from coeld.host.address import local_addresses
 from coeld.host.battery import Battery, read_battery, spares
 from coeld.host.cgroups import cpu_cores, memory_limit

@@ -10,7 +10,7 @@ from random import Random
 import numpy as np
 import pytest
 
-from coeld.agent.alias_file import set_own_defaults
+from coeld.agent.shared_state.alias_file import set_own_defaults
 from coeld.errors import ModelError
 from coeld.importing import omissions
 from coeld.importing.encoders.encoder_import import open_local

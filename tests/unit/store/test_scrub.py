@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from coeld import state_files
-from coeld.agent.alias_file import add_aliases, read_aliases
 from coeld.agent.repair.file_check import REBUILT, STATE_FILES, FileCheck
+from coeld.agent.shared_state.alias_file import add_aliases, read_aliases
 from coeld.errors import BadModelFile
 from coeld.store.checksums import keep_crc32, kept_crc32
 from coeld.store.encoders import Encoders

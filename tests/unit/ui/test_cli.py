@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from coeld.agent.checks import machine
+from coeld.diagnosis.checks import machine
 from coeld.ui.cli import COMMANDS, main, parser_for
 from coeld.ui.commands.status import (
     devices,

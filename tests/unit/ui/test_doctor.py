@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from coeld import __version__, state_files
-from coeld.agent.checks import checks
+from coeld.diagnosis.checks import checks
 from coeld.errors import StartError
 from coeld.store.store import Store
 from coeld.trust import swarm_key

@@ -11,7 +11,7 @@ from coeld.agent.api.alias_defaults import with_defaults
 from coeld.agent.api.llamacpp.answer import generation_settings
 from coeld.agent.api.openai.answer import FINGERPRINT
 from coeld.agent.api.openai.request import ParsedBody
-from coeld.agent.models import Models
+from coeld.agent.catalogue.models import Models
 from coeld.errors import ModelError
 from coeld.ids import ModelHash
 from coeld.store.store import Store

@@ -15,8 +15,8 @@ from coeld.agent.api.llamacpp.props import Props
 from coeld.agent.api.llamacpp.request import parse_completion, parse_infill
 from coeld.agent.api.openai.answer import Completions
 from coeld.agent.api.openai.request import json_object, parse
-from coeld.agent.models import Models
-from coeld.agent.request_queue import RequestQueue
+from coeld.agent.catalogue.models import Models
+from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.errors import Starting
 
 

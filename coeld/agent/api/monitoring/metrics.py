@@ -10,7 +10,7 @@ from typing import Final
 from prometheus_client import generate_latest
 
 from coeld.agent.api.monitoring.members import celsius, held_bytes, name_of
-from coeld.agent.request_progress import LATENCIES
+from coeld.agent.queueing.request_progress import LATENCIES
 from coeld.wire.status import DaemonStatus
 from coeld.wire.status_node import MemberStatus, NodeStatus
 

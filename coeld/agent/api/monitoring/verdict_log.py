@@ -5,7 +5,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from coeld.agent.tasks import wait_at_most
+from coeld.agent.support.tasks import wait_at_most
 from coeld.wire.status import DaemonStatus
 
 SETTLE_S: Final = 1.0

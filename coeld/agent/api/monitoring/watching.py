@@ -11,7 +11,7 @@ from starlette.types import Receive, Scope, Send
 
 from coeld.agent.api.streaming import STREAMED
 from coeld.agent.bus.feed import GossipFeed
-from coeld.agent.models import Models
+from coeld.agent.catalogue.models import Models
 from coeld.errors import NoModel
 from coeld.swarm.auction_status import describe_auction
 from coeld.swarm.node import Node

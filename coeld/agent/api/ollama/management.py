@@ -22,9 +22,9 @@ from coeld.agent.api.ollama.models import ModelBody, name_in
 from coeld.agent.api.openai.request import read
 from coeld.agent.api.server.gate import RESTRICTED
 from coeld.agent.api.streaming import ALIVE_S, STREAMED
-from coeld.agent.installer import Installation, Installer, run_job
-from coeld.agent.models import Models
-from coeld.agent.tasks import wait_at_most
+from coeld.agent.catalogue.installer import Installation, Installer, run_job
+from coeld.agent.catalogue.models import Models
+from coeld.agent.support.tasks import wait_at_most
 from coeld.errors import BadModelFile, BadRequest, ModelError, UnsupportedModel
 from coeld.importing.sources.catalogue import CatalogueEntry, catalogue
 from coeld.importing.sources.names import alias_name, installed_name, parse_alias

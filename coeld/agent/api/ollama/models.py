@@ -15,7 +15,7 @@ from coeld.agent.api.names_in_use import NamesInUse
 from coeld.agent.api.ollama.modelfile import modelfile_text, parameters_text
 from coeld.agent.api.openai.request import read
 from coeld.agent.api.server.gate import ANONYMOUS
-from coeld.agent.models import Models
+from coeld.agent.catalogue.models import Models
 from coeld.errors import UnknownModel
 from coeld.importing.sources.names import LATEST, alias_name
 from coeld.wire.defaults import NO_DEFAULTS, PARAMETERS

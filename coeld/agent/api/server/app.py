@@ -35,10 +35,10 @@ from coeld.agent.api.server.keys import KeyRight, Keys
 from coeld.agent.api.server.pairing import serve_pairing
 from coeld.agent.api.server.sockets import entrance
 from coeld.agent.api.stored_responses import StoredResponses
-from coeld.agent.checks import checks
-from coeld.agent.installer import Installer
-from coeld.agent.models import Models, model_name
-from coeld.agent.request_queue import RequestQueue
+from coeld.agent.catalogue.installer import Installer
+from coeld.agent.catalogue.models import Models, model_name
+from coeld.agent.queueing.request_queue import RequestQueue
+from coeld.diagnosis.checks import checks
 from coeld.errors import CoeldError, Overloaded
 from coeld.wire.demand import Installed
 from coeld.wire.ipc.failure import NO_MEMORY

@@ -14,7 +14,7 @@ from typing import Final
 
 from starlette.types import Scope
 
-from coeld.agent.tasks import wait_at_most
+from coeld.agent.support.tasks import wait_at_most
 from coeld.errors import Overloaded
 from coeld.host.heap import give_memory_back
 from coeld.host.memory import default_budget_bytes, read_memory

@@ -4,7 +4,7 @@ A key has 256 random bits, so its plain SHA-256 gives nothing away, and no guess
 
 A key that is made in an encrypted swarm is a row of the shared table, and works on every member.
 Any other key is local: it works on this device only, also after that has joined a swarm, but every
-member can list and revoke it. coeld.agent.replica stores both kinds.
+member can list and revoke it. coeld.agent.shared_state.replica stores both kinds.
 """
 
 import enum
@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from coeld.agent.replica import Replica
+from coeld.agent.shared_state.replica import Replica
 from coeld.errors import BadRequest, CoeldError
 from coeld.swarm.update.key_changes import excluded_by
 from coeld.swarm.update.replication import valid_keys, with_rows

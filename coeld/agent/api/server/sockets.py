@@ -30,7 +30,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from coeld.agent.api.failures import for_path, plain
 from coeld.agent.api.server.capacity import connections_max
 from coeld.agent.api.server.half_close import ResponseWriter, abort_when_left
-from coeld.agent.tasks import cancel_and_wait
+from coeld.agent.support.tasks import cancel_and_wait
 from coeld.errors import StartError
 from coeld.host.tcp import BACKLOG, SOCKET_ERRORS, listen, open_listener
 from coeld.settings.network import is_loopback

@@ -7,7 +7,7 @@ from random import Random
 from msgspec import structs
 
 from coeld.agent.bus import shared_name
-from coeld.agent.tasks import run_until
+from coeld.agent.support.tasks import run_until
 from coeld.settings.api import ApiSettings
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.perception.gossiping import Perception

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from coeld.agent.embedding_client import EncoderRequest
+from coeld.agent.engine_link.embedding_client import EncoderRequest
 from coeld.agent.forwarding.text_batches import TextBatches
 from coeld.agent.forwarding.window import RequestWindow
 from coeld.errors import BadRequest

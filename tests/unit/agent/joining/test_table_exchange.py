@@ -6,10 +6,10 @@ import json
 import pytest
 
 from coeld import state_files
-from coeld.agent.alias_file import add_aliases, read_aliases
 from coeld.agent.api.server.keys import KeyRight
 from coeld.agent.joining import state
-from coeld.agent.replica import Replica
+from coeld.agent.shared_state.alias_file import add_aliases, read_aliases
+from coeld.agent.shared_state.replica import Replica
 from coeld.swarm.update.key_changes import with_removal
 from coeld.trust.swarm_key import new_key
 from coeld.wire.demand import Alias

@@ -10,10 +10,10 @@ import uvloop
 from msgspec import to_builtins
 from starlette.applications import Starlette
 
-from coeld.agent.checks import network
 from coeld.agent.paths import peer, probes
 from coeld.agent.paths.finder import PathFinder
 from coeld.agent.paths.greetings import Greeting
+from coeld.diagnosis.checks import network
 from coeld.host.tcp import connect
 from coeld.trust.listener import SwarmListener
 from coeld.wire.records import DeviceRecord

@@ -9,10 +9,10 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing
 import psutil
 import pytest
 
-from coeld.agent import http_client
 from coeld.agent.api.server import sockets as api_serve
 from coeld.agent.api.server.sockets import serve
-from coeld.agent.http_client import HttpPeer
+from coeld.agent.support import http_client
+from coeld.agent.support.http_client import HttpPeer
 from coeld.agent.weights import exchange
 from coeld.agent.weights.exchange import BlobServer, fetch, fetch_manifest
 from coeld.agent.weights.rate import Rate

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.agent.http_client import HttpPeer
+from coeld.agent.support.http_client import HttpPeer
 from coeld.agent.weights import exchange, sync
 from coeld.ids import Lot
 from coeld.store.store import Store

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from coeld.agent.http_client import HttpPeer
-from coeld.agent.model_client import ModelClient
-from coeld.agent.tasks import run_until
+from coeld.agent.engine_link.model_client import ModelClient
+from coeld.agent.support.http_client import HttpPeer
+from coeld.agent.support.tasks import run_until
 from coeld.agent.weights import exchange, sync
 from coeld.agent.weights.rate import Rate
 from coeld.agent.weights.sync import ModelSync

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from coeld.agent.checks import machine
+from coeld.diagnosis.checks import machine
 from coeld.host.gpu import GpuSensor
 from coeld.host.sensors import Sensors
 from coeld.ids import ModelHash, NodeId

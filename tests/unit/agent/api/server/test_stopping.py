@@ -8,7 +8,7 @@ import uvloop
 from starlette.responses import Response
 
 from coeld.agent.api.server.sockets import open_unix, serve
-from coeld.agent.tasks import cancel_and_wait
+from coeld.agent.support.tasks import cancel_and_wait
 
 
 @pytest.mark.parametrize("turns", range(-6, 6))

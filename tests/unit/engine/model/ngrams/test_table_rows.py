@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from coeld.agent.engine_client import encode_command
+from coeld.agent.engine_link.engine_client import encode_command
 from coeld.engine.core import ngram_prefetch as prefetch
 from coeld.engine.model.batch import TOKEN_MASK, Batch, Opening, Segment, Usage
 from coeld.engine.model.ngrams.hashing import row_ids

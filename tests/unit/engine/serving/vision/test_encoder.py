@@ -16,7 +16,7 @@ from coeld.wire.requests import GenerationRequest, Message
 from lab.models.tiny_vision import IMAGES, write_seeing
 from tests.golden.test_offloading import opened
 from tests.golden.test_vision import FLOAT32, MARKS, add, logits_of
-from tests.unit.agent.test_engine_process import OPTIONS
+from tests.unit.agent.engine_link.test_engine_process import OPTIONS
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,1 @@
+"""Knows the swarm's models for the API, and installs new ones."""

@@ -1,0 +1,431 @@
+"""The catalogue of the swarm's models, as the API sees it: their names, aliases and states.
+
+Requests wait for their model in coeld.agent.queueing.request_queue.
+"""
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from msgspec import structs
+
+from coeld.agent.engine_link.engine_client import EngineClient
+from coeld.agent.engine_link.model_client import ModelClient
+from coeld.agent.repair.replication import Replication
+from coeld.agent.shared_state.replica import Replica
+from coeld.agent.support.tasks import run_until
+from coeld.agent.weights.library import Library
+from coeld.agent.weights.transfers import Transfers
+from coeld.diagnosis.verdict import UNLOADED
+from coeld.errors import (
+    BadRequest,
+    ModelError,
+    NoModel,
+    Starting,
+    UnknownModel,
+)
+from coeld.host.memory import read_memory
+from coeld.ids import NodeId
+from coeld.importing.sources.names import alias_name, find_name
+from coeld.importing.sources.names import model_name as model_name
+from coeld.settings.config import Config
+from coeld.sizing.context import context_tokens
+from coeld.sizing.kv_bits import chosen_kv_bits
+from coeld.store.encoders import not_for_chat
+from coeld.swarm.events import (
+    Event,
+    SharedTableChanged,
+    UnloadRequested,
+)
+from coeld.swarm.node import Node
+from coeld.swarm.update.aliases import defaults_of, next_entry, targets
+from coeld.swarm.update.conflicts import conflicts, loses_name
+from coeld.swarm.update.deletions import is_deleted, pending_deletions, with_deletion, with_done
+from coeld.swarm.update.installs import pending
+from coeld.wire.defaults import NO_DEFAULTS, Defaults
+from coeld.wire.demand import Installed
+from coeld.wire.records import DeviceRecord
+from coeld.wire.status import ModelStatus
+
+REMOVE_S: Final = 5.0
+"""A removal or an unloading is awaited this long. It continues if answers still use the model."""
+REMOVE_POLL_S: Final = 0.025
+
+
+class Models:
+    """Start with `run`."""
+
+    def __init__(
+        self,
+        engine: EngineClient,
+        node: Node,
+        transfers: Transfers,
+        config: Config,
+        replica: Replica,
+        emit: Callable[[Event], None],
+    ) -> None:
+        self._engine, self._node, self._transfers = engine, node, transfers
+        self._settings, self._emit = config.engine, emit
+        self._residency = node.residency
+        self._configured = config.model.name
+        self.requests_max = config.engine.requests_max
+        engine.embeddings.idle_s = config.model.idle_s or math.inf
+        self.library = Library(engine.store, replica, config.model.name, emit)
+        self.replication = Replication(self.library, node, transfers, engine.slots)
+        self._memory_bytes = read_memory().total_bytes
+        self._holders: dict[str, tuple[Installed, DeviceRecord]] = {}
+        """This maps each name to a device that has it, or to the last one that had it."""
+        self._replica = replica
+        replica.on_change = self._table_changed
+        self._table_changed()
+
+    async def run(self) -> None:
+        """Watch the store until cancelled."""
+        await self.library.run(self._after_scan)
+
+    def _table_changed(self) -> None:
+        self._emit(SharedTableChanged(self._replica.digest, pending_deletions(self._replica.table)))
+        self.library.wake()
+
+    async def _after_scan(self) -> None:
+        self._confirm_deletions()
+        self._engine.embeddings.expire(self._residency.models)
+        present = self._node.perception.present()
+        self._holders = self._away() | {m.name: (m, r) for r in present for m in r.installed}
+        for model in self.library.listed.models:
+            served = self._residency.models.get(model.name, model)
+            if loses_name(model, served):
+                await self.library.keep(model, is_open=model.name in self._residency.residents)
+
+    def _away(self) -> dict[str, tuple[Installed, DeviceRecord]]:
+        """Return the models that only devices which are asleep or switched off have."""
+        present = {record.origin for record in self._node.perception.present()}
+        unserved = self._holders.keys() - self._residency.models.keys()
+        return {
+            name: (model, holder)
+            for name, (model, holder) in self._holders.items()
+            if name in unserved
+            and holder.origin not in present
+            and not is_deleted(self._residency.table.pending_deletions, holder.origin, model)
+        }
+
+    # Names and aliases
+
+    @property
+    def default(self) -> str:
+        """Name the model for requests without one. A device that has none takes the swarm's."""
+        return self.library.listed.default or next(iter(self._residency.residents), "")
+
+    def listing(self) -> list[Installed]:
+        """List the installed models, and then each again under its aliases."""
+        models = {model.name: model for model in self.installed()}
+        labels = {alias.name: alias.label or alias.name for alias in self._replica.table.aliases}
+        aliased = (
+            structs.replace(models[to], name=labels[name]) for name, to in self.aliases().items()
+        )
+        return [*models.values(), *aliased]
+
+    def aliases(self) -> dict[str, str]:
+        """Map each alias to the name of its model."""
+        return targets(self._replica.table.aliases, {model.name for model in self.installed()})
+
+    def defaults(self, wanted: str | None, model: Installed) -> Defaults:
+        """Return the defaults for a request that has found `model` by the name `wanted`."""
+        return defaults_of(
+            self._replica.table.aliases, alias_name(wanted or self._configured), model.name
+        )
+
+    async def set_alias(
+        self, name: str, target: str, defaults: Defaults = NO_DEFAULTS, label: str = ""
+    ) -> None:
+        """Set an alias in the whole swarm; an empty target removes it. Raises CoeldError."""
+        entry = next_entry(self._replica.table.aliases, name, target, defaults, label)
+        await self.library.add_aliases([entry])
+        self.library.wake()
+
+    def installed(self) -> list[Installed]:
+        """List the default first, then chat models, embedding models and rerankers."""
+        models = [*self._residency.models.values(), *(model for model, _ in self._away().values())]
+        return sorted(models, key=lambda m: (m.name != self.default, m.kind, m.name))
+
+    @property
+    def is_listed(self) -> bool:
+        """Whether the store has been scanned, and the node knows the result."""
+        return self.library.has_scanned and self._residency.store == self.library.listed
+
+    async def refresh(self) -> None:
+        """See what `coeld model add` has installed a moment ago, unless the disk stalls."""
+        await run_until(self.library.stalled(), self.rescan())
+
+    async def rescan(self) -> None:
+        """Work like `refresh`, however long the disk takes."""
+        await self.library.scan()
+        while self._residency.store != self.library.listed:  # noqa: ASYNC110 - it is in the inbox
+            await asyncio.sleep(0.001)
+
+    async def find(self, wanted: str | None) -> Installed:
+        """Return the named model, or the default, if it can answer. Raises UnknownModel,
+        NoModel."""
+        found = await self.describe(wanted)
+        if found.name not in self._residency.models:
+            holder = self._holders[found.name][1]
+            raise NoModel(
+                f"{found.name} is on {holder.name or holder.origin}, which is asleep, switched off "
+                "or out of reach. Wake it, or install the model on another device: coeld model add."
+            )
+        return found
+
+    async def describe(self, wanted: str | None) -> Installed:
+        """Work like `find`, but also return a model whose devices are away."""
+        found = self.known(wanted)
+        if found is None:
+            await self.rescan()
+            found = self.listed(wanted)
+        if found is not None:
+            return found
+        installs = self._pending_installs()
+        named = wanted or self.default
+        installing = find_name(named, installs) if named else next(iter(installs), "")
+        if installing:
+            raise Starting(f"no model can answer yet: {installs[installing]}")
+        name = model_name(wanted or self.default)
+        if name == self.default or not (self._residency.models or self.default):
+            raise NoModel(f"no model can answer yet: {self._why_absent()}")
+        if why := self.library.errors.get(name) or self.library.errors.get(""):
+            raise NoModel(why)
+        raise self.unknown(wanted or "")
+
+    async def find_chat(self, wanted: str | None) -> Installed:
+        """Raises as `find` does, and BadRequest."""
+        found = await self.find(wanted)
+        if found.dimensions:
+            raise not_for_chat(found.name)
+        return found
+
+    async def find_for(self, kind: str, wanted: str | None) -> Installed:
+        """Find an "embedding" model or a "reranker"; the only one needs no name. A chat model can
+        stand in for an embedding model. Raises as `find` does, and BadRequest."""
+        if not wanted:
+            await self.refresh()
+        names = [model.name for model in self.installed() if model.kind == kind]
+        advice = f"Name one of: {', '.join(names)}." if names else "Install one: coeld model list."
+        if not wanted and len(names) > 1:  # their results cannot be compared
+            raise BadRequest(f"model is missing. {advice}", "model")
+        found = await self.find(wanted or "".join(names))
+        if (found.kind == "reranker") != (kind == "reranker"):
+            needed = "a reranker" if kind == "reranker" else "an embedding model"
+            raise BadRequest(f"{found.name} is not {needed}. {advice}", "model")
+        return found
+
+    def known(self, wanted: str | None) -> Installed | None:
+        """Look a model up by its name or its source, among those of the present devices."""
+        return self._among(self._residency.models, wanted)
+
+    def listed(self, wanted: str | None) -> Installed | None:
+        """Work like `known`, but also return a model whose devices are away."""
+        return self._among({model.name: model for model in self.installed()}, wanted)
+
+    def _among(self, models: Mapping[str, Installed], wanted: str | None) -> Installed | None:
+        wanted = wanted or self.default
+        return models.get(wanted) or models.get(find_name(wanted, models, self.aliases()))
+
+    async def needs_repair(self, model: Installed) -> bool:
+        """Whether this device's copy lacks files that it cannot fetch from another device."""
+        fetched = not model.dimensions and self._transfers.holders(model)
+        return not fetched and await self.library.is_incomplete(model.name)
+
+    def unknown(self, wanted: str) -> UnknownModel:
+        names = ", ".join(model.name for model in self.listing()) or "none"
+        return UnknownModel(
+            f"The model {wanted[:200]!r} is not installed on any device. Installed: {names}. Name "
+            "one of these, leave model out, or install it: coeld model add."
+        )
+
+    def _pending_installs(self) -> dict[str, str]:
+        here = "is being installed on this device. Ask again when that is done."
+        local = {name: f"{name} {here}" for name in self.library.importing}
+        return local | pending(self._node.perception.present())
+
+    def _why_absent(self) -> str:
+        name, root, errors = self.default, self.library.root, self.library.errors
+        missing = (
+            f"no model {name or 'at all'} is installed in {root}. Install one: coeld model add "
+            f"{name or 'smollm2-135m-instruct'} --store {root}. It is opened as soon as it is "
+            "there."
+        )
+        installs = self._pending_installs()
+        installing = installs.get(name or next(iter(installs), ""))
+        return errors.get("") or errors.get(name) or installing or missing
+
+    # States
+
+    def client(self, name: str) -> ModelClient | None:
+        """Return the client of the slot that has this model, even if it is still opening."""
+        return next((slot for slot in self._engine.slots if name and slot.name == name), None)
+
+    @property
+    def shown(self) -> ModelClient:
+        """Choose the slot that /status describes: the default's, or else the first in use."""
+        slots = self._engine.slots
+        return self.client(self.default) or next((s for s in slots if s.name), slots[0])
+
+    @property
+    def unavailable_reason(self) -> str:
+        """Explain why no slot has a model, and what to do."""
+        if not self.known(None):
+            return self._why_absent()
+        return UNLOADED if self._residency.unloaded else "the default model is being opened"
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the default model can answer, or is closed until the next request for it. A
+        device without a default is ready if it knows of any model."""
+        name, residency = self.default, self._residency
+        if name not in residency.models:
+            return not name and bool(residency.models)
+        if name not in residency.residents or (client := self.client(name)) is None:
+            return residency.unloaded == name or any(other != name for other in residency.residents)
+        placement = self._node.slots[client.index].placement
+        is_covered = placement is not None and not placement.table.missing_bytes
+        return is_covered and client.model is not None and not residency.is_loading(name)
+
+    def context_tokens(self, model: Installed) -> int:
+        """Return the model's context length on this device, also while it is closed."""
+        client = self.client(self.aliases().get(alias_name(model.name), model.name))
+        if client and client.serves:
+            return client.serves[1]
+        if model.dimensions:
+            return model.context_tokens
+        settings = self._settings
+        sizes = model.context_tokens, model.kv_bytes_per_token, model.state_bytes
+        bits = chosen_kv_bits(settings.kv_cache_bits, model.kv_bits)
+        return context_tokens(*sizes, settings.context_tokens, self._memory_bytes, bits)
+
+    def state(self, name: str) -> str:
+        """Return "closed", "loading" or "open"."""
+        if name in self._engine.embeddings.open_until:
+            return "open"
+        resident = self._residency.residents.get(name)
+        if resident is None:
+            return "closed"
+        return "open" if resident.load_s else "loading"
+
+    def expires_in_s(self, name: str) -> float | None:
+        """Return the rest of this device's keep-alive for the model, or None if it has no end."""
+        until_s = self._engine.embeddings.open_until.get(name, math.inf)
+        if until_s < math.inf:
+            return max(0.0, until_s - time.monotonic())
+        now_s = asyncio.get_running_loop().time()
+        left_s = self._residency.idle_in_s(name, now_s)
+        use = self._residency.uses.get(name)
+        if name != self.default and use is not None and use.keep_alive_s is not None:
+            is_used = use.running or use.waiting
+            left_s = min(left_s, use.keep_alive_s if is_used else use.warm_until - now_s)
+        return max(0.0, left_s) if left_s < math.inf else None
+
+    async def unload(self, name: str, by_owner: bool) -> None:
+        """Close a chat model once its answers have ended. Only the owner overrides what other
+        devices want. Raises BadRequest."""
+        present = self._node.perception.present
+        keepers = [r.name or r.origin for r in present()[1:] if name in (w.name for w in r.wants)]
+        if keepers and not by_owner and name == self.default and self.state(name) != "closed":
+            raise BadRequest(
+                f"{name} stays open, because other devices use it or have it as their default: "
+                f"{', '.join(keepers)}. To unload it everywhere, ask on the device itself, or with "
+                "a key from `coeld key add NAME --manage-models`.",
+                "keep_alive",
+            )
+        self._emit(UnloadRequested(name, default_too=True, everywhere=by_owner))
+        until_s = time.monotonic() + (REMOVE_S if by_owner else 0)
+        while self._is_open_anywhere(name) and time.monotonic() < until_s:  # noqa: ASYNC110
+            await asyncio.sleep(REMOVE_POLL_S)
+
+    def _is_open_anywhere(self, name: str) -> bool:
+        slots = (slot for record in self._node.perception.present() for slot in record.models)
+        return any(slot.versions.name == name for slot in slots)
+
+    def status(self) -> list[ModelStatus]:
+        records = self._node.perception.present()
+        kept = conflicts(model for record in records for model in record.installed)
+        aliases, rows = self.aliases(), []
+        for model in self.installed():
+            use = self._residency.uses.get(model.name)
+            holders = [r for r in records if any(m.name == model.name for m in r.installed)]
+            rows.append(
+                ModelStatus(
+                    name=model.name,
+                    kind=model.kind,
+                    default=model.name == self.default,
+                    state=self.state(model.name),
+                    disk_bytes=model.disk_bytes,
+                    devices=sorted(record.origin for record in holders),
+                    running=len(use.running) if use else 0,
+                    waiting=len(use.waiting) if use else 0,
+                    conflicts=sorted(name for name in kept if kept[name] == model.name),
+                    aliases=[name for name in aliases if aliases[name] == model.name],
+                )
+            )
+        return rows
+
+    # Removal
+
+    async def remove(self, name: str) -> None:
+        """Remove it from all members. Raises ModelError if this one cannot delete it."""
+        self.library.not_deleted.pop(name, None)
+        copies = {
+            *self.installed(),
+            *(m for r in self._node.perception.present() for m in r.installed),
+        }
+        table, members = self._replica.table, self._members()
+        for model in copies:
+            if model.name == name:
+                table = with_deletion(table, model, members)
+        self._holders.pop(name, None)
+        self._replica.accept(table)  # a full disk must not prevent what frees it
+        await self._replica.save()
+        until_s = time.monotonic() + REMOVE_S
+        while self._lingers(name) and time.monotonic() < until_s:  # noqa: ASYNC110 - by gossip
+            await asyncio.sleep(REMOVE_POLL_S)
+        if why := self.library.not_deleted.get(name):
+            raise ModelError(f"{name} could not be removed from this device: {why}")
+        if defaults_of(self._replica.table.aliases, name, name):
+            await self.set_alias(name, "")
+
+    def being_removed(self, name: str) -> bool:
+        return self._node.node_id in self._deleting(name)
+
+    def _members(self) -> set[NodeId]:
+        """A swarm without a key knows only the devices that gossip remembers."""
+        perception = self._node.perception
+        running = {record.origin for record in perception.present()}
+        if self._replica.key is None:
+            return running.union(perception.membership.members)
+        return running.union(row.id for row in self._replica.table.members if not row.left)
+
+    def _deleting(self, name: str) -> set[NodeId]:
+        """Return the devices that have yet to delete the model."""
+        rows = self._replica.table.deletions
+        return {row.device for row in rows if row.name == name and not row.done}
+
+    def _lingers(self, name: str) -> bool:
+        """Return whether a running device lists the model, or is about to delete it. That can take
+        long while answers use it."""
+        if name in self.library.not_deleted:
+            return False
+        present = self._node.perception.present()
+        if any(model.name == name for record in present for model in record.installed):
+            return True
+        is_answering = any(
+            name in record.in_use and record.table_digest == self._replica.digest
+            for record in present
+        )
+        return not is_answering and any(r.origin in self._deleting(name) for r in present)
+
+    def _confirm_deletions(self) -> None:
+        if "" in self.library.errors:  # an unreadable store may still have them
+            return
+        opened = (resident.model for resident in self._residency.residents.values())
+        held = [*self.library.listed.models, *opened]
+        self._replica.accept(with_done(self._replica.table, self._node.node_id, held))

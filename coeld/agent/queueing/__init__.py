@@ -1,0 +1,1 @@
+"""Holds requests until their model is ready, and follows their progress."""

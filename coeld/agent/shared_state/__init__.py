@@ -1,0 +1,1 @@
+"""Keeps this device's copy of the shared table, and its files."""

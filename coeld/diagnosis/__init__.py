@@ -1,0 +1,1 @@
+"""Finds what is wrong with a device or a swarm, and what helps."""

@@ -1,0 +1,47 @@
+"""What the swarm learns from an answer, through the client that carries it."""
+
+import asyncio
+
+import pytest
+
+from coeld.agent.engine_link.model_client import ModelClient
+from coeld.wire.ipc.events import RequestOutput
+from coeld.wire.requests import Admitted, Done, GenerationRequest, PromptProgress
+from lab.simulation.fleets import granite
+
+
+def done(tokens=21, stalls=()):
+    return Done(
+        finish_reason="stop", prompt_tokens=900, cached_tokens=100, completion_tokens=tokens,
+        prefill_s=9, decode_s=2, decode_split={}, stalls=[*stalls], wire={}, requantized={},
+    )  # fmt: skip
+
+
+async def reported(*events):
+    """The client leaves after the last event."""
+
+    def send(command):
+        for event in events:
+            client.requests.deliver(RequestOutput(command.id, event))
+
+    client = ModelClient(0, None, send, (found := []).append)
+    client.model = granite()
+    answer = client.generate(GenerationRequest(prompt="Hi"))
+    for _ in events:
+        await anext(answer)
+    await answer.aclose()
+    return [(each.prompt_tokens, each.answer_tokens, each.token_us) for each in found]
+
+
+@pytest.mark.parametrize(
+    ("last", "expected"),
+    [
+        (PromptProgress(0), []),
+        (PromptProgress(356, 100), [(800, 0, 0)]),
+        (done(), [(800, 21, 100_000)]),
+        (done(tokens=2), [(800, 2, 0)]),
+        (done(stalls=[1.0]), [(800, 21, 0)]),
+    ],
+)
+def test_abandoned_prompts_count_and_only_undisturbed_answers_are_timed(last, expected):
+    assert asyncio.run(reported(Admitted(900), last)) == expected

@@ -1,0 +1,159 @@
+"""Requests wait for a version switch at the node's gate: a real node and queue, a fake engine."""
+
+import asyncio
+import dataclasses
+from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing, asynccontextmanager
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from coeld.agent.catalogue.models import Models
+from coeld.agent.engine_link.engine_client import EngineClient
+from coeld.agent.forwarding.forwarder import Forwarder
+from coeld.agent.queueing import request_queue
+from coeld.agent.queueing.request_queue import RequestQueue
+from coeld.agent.shared_state.replica import Replica
+from coeld.errors import Updating
+from coeld.settings.config import Config
+from coeld.store.store import Store
+from coeld.swarm import events
+from coeld.swarm.node import Node
+from coeld.wire.requests import Done, GenerationRequest
+from coeld.wire.rollout import RolloutProgress
+from tests.unit.agent.engine_link.test_engine_client import FAKE, HELLO
+from tests.unit.agent.engine_link.test_engine_process import OPTIONS
+from tests.unit.swarm.test_node import BIG, CONFIG, ME
+
+
+class Device:
+    """Connects node, queue and engine as the agent does, without a network."""
+
+    def __init__(self, store: Store, drain_ms: int) -> None:
+        self.new = store.manifest("tiny").demand()
+        self.inbox: asyncio.Queue[events.Event] = asyncio.Queue()
+        self.stepped = asyncio.Event()
+        emit = self.inbox.put_nowait
+        self.node = Node(ME, 1, dataclasses.replace(CONFIG, drain_ms=drain_ms), Random(1))
+        self.engine = EngineClient(replace(OPTIONS, store_dir=str(store.root)), emit, FAKE)
+        self.client = self.engine.slots[0]
+        transfers = SimpleNamespace(syncs=[SimpleNamespace(fetching=False, open_error="")])
+        parts = self.engine, self.node, transfers
+        self.models = Models(*parts, Config(), Replica(store.root), emit)
+        forwarder = Forwarder(
+            self.node, Config().engine, self.engine.health, lambda _: None, lambda _: None
+        )
+        self.queue = RequestQueue(self.models, *parts, forwarder, 60, emit, lambda: False)
+        emit(events.ResourcesSampled(dataclasses.replace(BIG, memory_budget_bytes=10**9)))
+
+    async def drive(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                async with asyncio.timeout(0.01):
+                    event = await self.inbox.get()
+            except TimeoutError:
+                event = events.Tick()
+            for effect in self.node.step(event, loop.time()):
+                self.perform(effect)
+            self.stepped.set()
+
+    def perform(self, effect: events.Effect) -> None:
+        match effect:
+            case events.BeginRequest() | events.RefuseRequest():
+                self.queue.decided(effect)
+            case events.AssignSlot(name):
+                self.client.assign(name)
+            case events.OpenVersion(model=model):
+                self.client.open(model)
+            case events.LoadLots(lots, form):
+                self.client.load(lots, form)
+            case events.SlotEffect():
+                self.client.perform(effect)
+
+    async def until(self, wanted: Callable[[], object]) -> None:
+        while not wanted():
+            self.stepped.clear()
+            await self.stepped.wait()
+
+    async def begin_switch(self) -> None:
+        self.inbox.put_nowait(events.ReleaseFound(self.new, RolloutProgress.READY))
+        await self.until(lambda: self.client.refusal)
+
+    async def waiting_request(self) -> "asyncio.Task[list[int]]":
+        task = asyncio.create_task(self.versions(HELLO))
+        await self.until(lambda: self.node.residency.uses["tiny"].waiting)
+        return task
+
+    async def versions(self, *asks: GenerationRequest) -> list[int]:
+        """Return the version that gave each answer."""
+        answers = self.queue.generate("tiny", asks)
+        return [self.client.model.version async for event in answers if isinstance(event, Done)]
+
+
+@asynccontextmanager
+async def running(store: Store, drain_ms: int = 600_000) -> AsyncIterator[Device]:
+    device = Device(store, drain_ms)
+    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        tasks = [group.create_task(work) for work in (device.engine.run(), device.drive())]
+        await device.models.refresh()
+        assert await device.versions(HELLO) == [1]
+        yield device
+        for task in tasks:
+            task.cancel()
+
+
+def test_an_admitted_request_keeps_its_version_and_a_later_one_gets_the_new(two_versions) -> None:
+    async def main() -> None:
+        async with running(two_versions) as device:
+            admitted = device.queue.generate("tiny", (HELLO, HELLO))
+            async with aclosing(admitted):
+                while not isinstance(await anext(admitted), Done):
+                    pass
+                await device.begin_switch()
+                later = await device.waiting_request()
+                await anext(admitted)
+                assert device.client.model.version == 1
+                assert await later == [2], "a reader that stalls in its last answer delays nothing"
+
+    asyncio.run(main())
+
+
+def test_a_request_is_answered_by_the_old_version_when_that_stays(two_versions) -> None:
+    async def main() -> None:
+        async with running(two_versions) as device, device.queue.using("tiny"):
+            await device.begin_switch()
+            later = await device.waiting_request()
+            device.inbox.put_nowait(events.ReleaseFound(device.new, RolloutProgress.FAILED))
+            assert await later == [1]
+
+    asyncio.run(main())
+
+
+def test_a_switch_that_takes_too_long_fails_a_request_before_its_stream_begins(
+    two_versions, monkeypatch
+) -> None:
+    monkeypatch.setattr(request_queue, "DRAIN_S", 0.0)
+
+    async def main() -> None:
+        async with running(two_versions) as device, device.queue.using("tiny"):
+            await device.begin_switch()
+            monkeypatch.setattr(request_queue, "QUIET_S", 0.0)
+            monkeypatch.setattr(device.queue, "_patience_s", 0.1)
+            with pytest.raises(Updating, match="rolled out"):
+                await anext(device.queue.generate("tiny", (HELLO,)))
+
+    asyncio.run(main())
+
+
+def test_an_admitted_request_that_never_ends_delays_a_switch_only_until_the_limit(
+    two_versions,
+) -> None:
+    async def main() -> None:
+        async with running(two_versions, drain_ms=100) as device, device.queue.using("tiny"):
+            await device.begin_switch()
+            assert await device.versions(HELLO) == [2]
+
+    asyncio.run(main())

@@ -1,0 +1,259 @@
+"""Each situation of a swarm gets the verdict, the cause and the command that its owner needs."""
+
+import copy
+import shlex
+import time
+from typing import Any
+
+import pytest
+from msgspec import structs
+
+from coeld.diagnosis.advice import OTHER_KEY, REFUSED
+from coeld.diagnosis.verdict import SEARCHING, STILL_ANSWERS, UNLOADED, decide
+from coeld.ui.cli import parser_for
+from coeld.wire.status import Verdict
+from tests.harness.swarm_status import member, path_to, swarm, typed
+
+NOW = time.mktime((2026, 3, 14, 22, 0, 0, 0, 0, -1))
+KITCHEN, ATTIC, GARAGE = (member(n, name=s) for n, s in enumerate(("kitchen", "attic", "garage")))
+
+
+def seen(device: dict[str, Any], ago_s: int = 34 * 60) -> dict[str, Any]:
+    return {"node": device["node"], "name": device["name"], "last_seen": int(NOW) - ago_s}
+
+
+def relapsed(cause: str) -> dict[str, Any]:
+    return {"relapses": 2, "relapse_cause": cause, "untested": True}
+
+
+def verdict_of(changes: dict[str, Any]) -> Verdict:
+    """Judge garage's status in a healthy swarm of three, after setting these dotted keys."""
+    status = copy.deepcopy(swarm(KITCHEN, ATTIC, GARAGE))
+    status["network"] |= {"encrypted": True, "members": [seen(KITCHEN), seen(ATTIC)]}
+    for dotted, value in changes.items():
+        *parents, key = dotted.split(".")
+        section = status
+        for parent in parents:
+            section = section[parent]
+        assert key in section or key == "avoided"
+        section[key] = value
+    return decide(typed(status), NOW)
+
+
+UNPLUGGED = {"node.members": [KITCHEN | {"status": "dead"}, ATTIC, GARAGE]}
+ALONE = {"node.members": [GARAGE]}
+UNCOVERED = {"node.routes.covered": 60}
+SHORT = UNCOVERED | {"node.routes.missing_bytes": 412_300_000}
+EMPTY = {"node.model": None, "models": [], "engine.trouble": "no model", "agent.default_model": ""}
+NEW = ALONE | EMPTY | {"network.encrypted": False, "network.members": []}
+REMOVED = ALONE | {"network.members": [], "network.excluded_by": "attic"}
+DOWNLOAD = {"weights.download": {"done_bytes": 30, "total_bytes": 120, "remaining_s": 9.0}}
+OPENING = {"opening": True, "versions": {"model": "tiny"}}
+INSTALL = {"name": "big", "device": "attic", "progress": None}
+ENCODER = {"name": "minilm", "kind": "embedding", "default": False, "devices": [GARAGE["node"]]}
+AWAY, REMOVE = "kitchen has been away since 21:26", "coeld remove kitchen --gone"
+REJOIN = "coeld leave && coeld join CODE"
+ADD = "coeld model add granite-3.1-1b-a400m --store '/my models'"
+
+SITUATIONS = {
+    "well": ({}, "ready: tiny can answer on a swarm of 3 devices.", ""),
+    "left after a removal": (ALONE | {"network.members": []}, "ready: tiny can answer on this", ""),
+    "paused": ({"node.members": [KITCHEN | {"sparing": True}, ATTIC, GARAGE]}, "ready: ", ""),
+    "suspected": ({"node.members": [KITCHEN | {"status": "suspect"}, ATTIC, GARAGE]}, "ready", ""),
+    "no memory for prompts": (
+        {"node.members": [KITCHEN | {"lacks_kv_memory": True}, ATTIC, GARAGE]},
+        "degraded: Memory is so short on kitchen that only short prompts fit.",
+        "",
+    ),
+    "keeps dying": (
+        {"node.members": [KITCHEN | relapsed("died"), ATTIC, GARAGE]},
+        "degraded: The engine of kitchen keeps dying.",
+        "",
+    ),
+    "a needed device keeps miscomputing": (
+        {"node.members": [KITCHEN, ATTIC | relapsed("wrong"), GARAGE]},
+        "unavailable: Wrong results keep being computed on attic.",
+        "",
+    ),
+    "has passed its test": (
+        {"node.members": [KITCHEN | relapsed("wrong") | {"untested": False}, ATTIC, GARAGE]},
+        "ready",
+        "",
+    ),
+    "unloaded": ({"node.model": None, "engine.trouble": UNLOADED}, "ready: tiny is unloaded", ""),
+    "only embeddings": (EMPTY | {"models": [ENCODER]}, "ready: Embedding models", ""),
+    "a second model is installed": ({"installs": [INSTALL]}, "ready: ", ""),
+    "opening": ({"node.model": None, "engine.trouble": "opening"}, "starting: tiny is being", ""),
+    "loading": (UNCOVERED, "starting: tiny is being loaded.", ""),
+    "fetching": (UNCOVERED | DOWNLOAD, "starting: This device is fetching its part of tiny.", ""),
+    "installing": (
+        EMPTY | {"installs": [INSTALL]},
+        "starting: big is being installed on attic",
+        "",
+    ),
+    "store not scanned yet": (NEW | {"agent.store_listed": False}, "starting: This device is", ""),
+    "the needed one is still fetching": (
+        SHORT | {"node.members": [KITCHEN | OPENING, ATTIC, GARAGE]},
+        "starting: tiny is being fetched or opened on kitchen.",
+        "",
+    ),
+    "just fallen silent": (
+        {
+            "node.members": [KITCHEN | {"status": "suspect"}, ATTIC, GARAGE],
+            "network.paths": [path_to(KITCHEN, REFUSED)],
+        },
+        "ready: ",
+        "",
+    ),
+    "broker down": (
+        {"bus.links": [{"host": "hub", "port": 1, "external": True, "up": False, "trouble": "No"}]},
+        "degraded: The MQTT broker hub:1 cannot be used.",
+        "",
+    ),
+    "a model of unknown origin is missing": (
+        NEW | {"agent.default_model": "mine"},
+        "unavailable: mine is not installed.",
+        "coeld model add SOURCE --name mine --store '/my models'",
+    ),
+    "cold start": (ALONE | SHORT | {"agent.uptime_s": 2}, "starting: This device is looking", ""),
+    "lost just after the start": (UNPLUGGED | {"agent.uptime_s": 2}, f"degraded: {AWAY}", REMOVE),
+    "token search": (NEW | {"network.token_trouble": SEARCHING}, "starting: This device is", ""),
+    "taking over": (UNPLUGGED | UNCOVERED, f"starting: {AWAY}, and the rest of the swarm is", ""),
+    "engine died": (
+        {"engine.restarts": 1, "engine.trouble": "the engine died"},
+        "starting: The engine died.",
+        "",
+    ),
+    "unplugged": (UNPLUGGED, f"degraded: {AWAY}.", REMOVE),
+    "unplugged, after a restart": ({"node.members": [ATTIC, GARAGE]}, f"degraded: {AWAY}.", REMOVE),
+    "away for days": (
+        UNPLUGGED | {"network.members": [seen(KITCHEN, 2 * 86400)]},
+        "degraded: kitchen has been away since 2026-03-12 22:00.",
+        REMOVE,
+    ),
+    "two away": (ALONE, "degraded: attic and kitchen have been away", f"{REMOVE} --yes"),
+    "many away, with odd names": (
+        {"network.members": [seen(member(n, name=f"pi {n}; x")) for n in range(5, 9)]},
+        "degraded: pi 5; x, pi 6; x and 2 more have",
+        "coeld remove 'pi 5; x' --gone --yes",
+    ),
+    "dead without a key": (UNPLUGGED | {"network.encrypted": False}, "degraded: kitchen has", ""),
+    "removed": (REMOVED, "degraded: This device was removed", REJOIN),
+    "another missed the key": (
+        UNPLUGGED | {"network.paths": [path_to(KITCHEN, OTHER_KEY)]},
+        "degraded: The swarm's key on kitchen differs from this device's.",
+        "",
+    ),
+    "a namesake is away": (
+        {"network.members": [seen(member(5, name="attic"))]},
+        "degraded: attic has been away",
+        f"coeld remove {member(5, name='attic')['node']} --gone",
+    ),
+    "always on Wi-Fi": ({"network.paths": [path_to(ATTIC, kind="wifi")]}, "ready: ", ""),
+    "cable pulled": (
+        {"network.paths": [path_to(ATTIC, kind="wifi", lost_cable=True)]},
+        "degraded: The link to attic fell back from a cable to Wi-Fi",
+        "coeld doctor --accept-links",
+    ),
+    "link cut": (
+        {"network.paths": [path_to(ATTIC, "no answer")]},
+        "degraded: This device cannot reach attic directly.",
+        "coeld doctor",
+    ),
+    "firewall": (
+        {"network.paths": [path_to(ATTIC, reaches_us=False)]},
+        "degraded: attic cannot reach this device.",
+        "",
+    ),
+    "slow device": ({"engine.stats.avoided": {ATTIC["node"]: "slow"}}, "degraded: Requests", ""),
+    "old version": ({"bus.older": [ATTIC]}, "degraded: The version of coeld on attic is older", ""),
+    "store unmounted": ({"agent.store_trouble": "gone"}, "degraded: The model store", ""),
+    "requantized": ({"node.routes.narrow": 8}, "degraded: Memory is short", "coeld invite"),
+    "damaged elsewhere": (
+        {"node.members": [KITCHEN | {"failing": True}, ATTIC, GARAGE]},
+        "degraded: Some weights cannot be loaded on kitchen.",
+        "",
+    ),
+    "read-only card": (
+        {"node.members": [KITCHEN | {"read_only": True}, ATTIC, GARAGE]},
+        "degraded: The card or disk of kitchen is read-only.",
+        "",
+    ),
+    "a member is locked out": (
+        {"network.locked_out": [{"node": "5" * 16, "name": "shed", "last_seen": None}]},
+        "degraded: shed is locked out",
+        "coeld remove shed --gone",
+    ),
+    "file lost here": (
+        {"storage.damaged": [{"path": "/state/keys.json", "advice": "Delete it.", "model": ""}]},
+        "degraded: /state/keys.json on this device is damaged.",
+        "",
+    ),
+    "file lost elsewhere": (
+        {"node.members": [KITCHEN | {"damaged_file": "/state/keys.json"}, ATTIC, GARAGE]},
+        "degraded: /state/keys.json on kitchen is damaged.",
+        "",
+    ),
+    "one copy of the table": ({"node.table_at_risk": "64 MB"}, "degraded: The disks are too", ""),
+    "no copy of the table": ({"node.lost_weights": "No device"}, "unavailable: Some weights", ""),
+    "too little memory": (SHORT, "unavailable: The devices have too little", "coeld invite"),
+    "the needed one is away": (UNPLUGGED | SHORT, f"unavailable: {AWAY}, and the rest cannot", ""),
+    "the only model is away": (UNPLUGGED | EMPTY, f"unavailable: {AWAY}", ""),
+    "the only copy is away": (
+        UNPLUGGED | UNCOVERED | {"node.lost_weights": "They left"},
+        f"unavailable: {AWAY}",
+        "",
+    ),
+    "removed and too small": (REMOVED | SHORT, "unavailable: This device was removed", REJOIN),
+    "joined, and has met nobody": (
+        ALONE | EMPTY | {"network.members": []},
+        "unavailable: This device cannot reach the rest of its swarm.",
+        "coeld doctor",
+    ),
+    "joined behind a firewall": (
+        ALONE | {"network.members": [], "network.paths": [path_to(ATTIC, "no answer")]},
+        "degraded: This device cannot reach the rest of its swarm.",
+        "coeld doctor",
+    ),
+    "new and empty": (NEW, "unavailable: No model is installed.", ADD),
+    "token refused": (NEW | {"network.token_trouble": "revoked"}, "unavailable: This device", ""),
+    "install failed": (
+        EMPTY | {"installs": [INSTALL | {"device": None}]},
+        "unavailable: Installing big has failed.",
+        "",
+    ),
+    "damaged weights": (
+        UNCOVERED | {"engine.load_trouble": "blob 7 is damaged"},
+        "unavailable: Some weights cannot be loaded",
+        "coeld doctor --fix",
+    ),
+    "damaged model": (
+        UNPLUGGED | {"engine.failed": True, "engine.trouble": "no tokenizer"},
+        "unavailable: tiny cannot be opened.",
+        "",
+    ),
+    "unreadable store": (EMPTY | {"agent.store_trouble": "denied"}, "unavailable: The model", ""),
+}
+
+
+@pytest.mark.parametrize(("changes", "headline", "command"), SITUATIONS.values(), ids=SITUATIONS)
+def test_each_situation(changes: dict[str, Any], headline: str, command: str) -> None:
+    verdict = verdict_of(changes)
+    assert (verdict.headline[: len(headline)], verdict.command) == (headline, command)
+    assert bool(verdict.advice) == (verdict.state in ("degraded", "unavailable"))
+    assert verdict.advice.endswith(":") == bool(verdict.command)
+    assert verdict.advice.startswith(STILL_ANSWERS) == (verdict.state == "degraded")
+    for part in filter(None, verdict.command.split(" && ")):
+        words = shlex.split(part)[1:]
+        parser_for(words).parse_args(words)
+
+
+def test_a_start_has_its_progress_outside_the_summary() -> None:
+    assert structs.astuple(verdict_of(UNCOVERED))[-2:] == (0.25, None)
+    assert structs.astuple(verdict_of(UNCOVERED | DOWNLOAD))[-2:] == (0.25, 9.0)
+    assert verdict_of(UNCOVERED).summary == verdict_of({"node.routes.covered": 200}).summary
+
+
+def test_only_a_device_without_a_swarm_is_advised_to_join_one() -> None:
+    assert "coeld join CODE" in verdict_of(NEW).advice
+    assert "join" not in verdict_of(EMPTY).advice
