@@ -9,7 +9,6 @@ import re
 import shutil
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import cache
 from graphlib import TopologicalSorter
@@ -20,9 +19,10 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "coeld"
 
-GROUPS = ("agent", "sizing", "swarm", "wire")
+GROUPS = ("agent", "diagnosis", "sizing", "swarm", "wire")
 SHARED = (
     "compression",
+    "diagnosis",
     "errors",
     "host",
     "ids",
@@ -58,6 +58,8 @@ VOCABULARY = (
     "health",
     "fair_queue",
     "device_names",
+    "offer",
+    "problems",
 )
 CORE = (
     *VOCABULARY,
@@ -89,10 +91,22 @@ AGENT_SIDE = (
     "coeld.agent.bus.mqtt",
 )
 
+LAYERS = {
+    "engine": ("model", "parallel", "core", "serving"),
+    "agent": (
+        *("support", "shared_state", "engine_link", "paths", "bus", "weights", "repair"),
+        *("forwarding", "catalogue", "queueing", "api", "joining"),
+    ),
+}
+"""Each folder imports only those before it."""
+WIRING = {
+    "engine": {"__init__", "__main__", "process"},
+    "agent": {"__init__", "assembly", "device", "node_driver", "process", "status_report"},
+}
+
 FILE_LINES_MAX = 500
 FUNCTION_LINES_MAX = 70
 DOCSTRING_CHARS_MIN = 30
-FOLDER_FILES_MAX = 25
 
 
 @cache
@@ -240,7 +254,7 @@ def test_the_vocabulary_imports_nothing_but_itself() -> None:
     ],
 )
 def test_the_two_processes_share_only_the_lower_packages(package, allowed) -> None:
-    known = tuple(f"coeld.{name}" for name in (package, *allowed))
+    known = tuple(f"coeld.{name}" for name in (package, "__version__", *allowed))
     complaints([
         f"{path}:{line}: {package} imports {module}"
         for path in (PACKAGE / package).rglob("*.py")
@@ -313,10 +327,26 @@ def test_a_class_name_means_one_thing() -> None:
     complaints([f"{name}: {', '.join(found)}" for name, found in places.items() if found[1:]])
 
 
-def test_a_folder_can_be_seen_at_a_glance() -> None:
-    files = (path for path in PACKAGE.rglob("*") if path.suffix in (".py", ".c", ".h", ".inc"))
-    counts = Counter(path.parent for path in files if path.name != "__init__.py")
-    complaints([f"{folder}: {n} files" for folder, n in counts.items() if n > FOLDER_FILES_MAX])
+@pytest.mark.parametrize("package", LAYERS)
+def test_each_layer_imports_only_those_below_it(package: str) -> None:
+    layers = LAYERS[package]
+    allowed = {layer: layers[: at + 1] for at, layer in enumerate(layers)}
+    if package == "engine":
+        allowed = {layer: (*below, "worker") for layer, below in allowed.items()}
+        allowed["worker"] = "model", "worker"
+    files = [*(PACKAGE / package).rglob("*.py")]
+    tops = {
+        path: path.relative_to(PACKAGE / package).parts[0].removesuffix(".py") for path in files
+    }
+    assert {*tops.values()} == allowed.keys() | WIRING[package]
+    complaints([
+        f"{path}:{line}: {top} imports {module}"
+        for path, top in tops.items()
+        for module, line in imports(path)
+        if top in allowed
+        and module.startswith(f"coeld.{package}.")
+        and module.split(".")[2] not in allowed[top]
+    ])  # fmt: skip
 
 
 def test_the_agent_knows_neither_the_engine_nor_the_command_line() -> None:

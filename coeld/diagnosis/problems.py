@@ -9,7 +9,7 @@ from operator import or_
 
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import from_bytes
-from coeld.swarm.snapshot import Offer
+from coeld.wire.offer import Offer
 from coeld.wire.records import TableHolding
 
 NAMED_MAX = 8

@@ -10,9 +10,10 @@ from coeld.sizing.lot_sets import from_bytes, lot_runs
 from coeld.swarm.deployment.fleet import miss_exponent
 from coeld.swarm.deployment.standby import takeover_s
 from coeld.swarm.slot import Placement, Slot
-from coeld.swarm.snapshot import Offer, Swarm
+from coeld.swarm.snapshot import Swarm
 from coeld.swarm.summary import predict, route_of, summary
 from coeld.wire.layout import ranks, shares
+from coeld.wire.offer import Offer
 from coeld.wire.records import DeviceRecord, Status
 from coeld.wire.rollout import Versions
 from coeld.wire.status_node import (

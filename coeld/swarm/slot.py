@@ -41,7 +41,7 @@ from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.relapses import Relapses
 from coeld.swarm.perception.thresholds import RateMeter, moved
 from coeld.swarm.perception.workload import WorkloadMeter
-from coeld.swarm.snapshot import Offer, Swarm, offer_for
+from coeld.swarm.snapshot import Swarm
 from coeld.swarm.summary import predict, round_summary, route_of, summary
 from coeld.swarm.update.disk import Wanted, wanted
 from coeld.swarm.update.grace import grace_periods_s, graces
@@ -50,6 +50,7 @@ from coeld.swarm.update.release import Rollout
 from coeld.swarm.update.switchover import Switchover
 from coeld.wire.copying import updated
 from coeld.wire.health import RelapseCause
+from coeld.wire.offer import Offer, offer_for
 from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord
 from coeld.wire.rollout import Versions
 from coeld.wire.routes import RouteTable

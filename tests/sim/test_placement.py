@@ -13,8 +13,9 @@ from coeld.swarm.events import DropLots, LoadLots, MessageReceived
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim import checkers
 from coeld.swarm.sim.world import ENGINE_S, PROBE_S
-from coeld.swarm.snapshot import Offer, Swarm
+from coeld.swarm.snapshot import Swarm
 from coeld.wire.layout import ranks, stages
+from coeld.wire.offer import Offer
 from coeld.wire.records import Delta, DeviceRecord
 from lab.simulation.fleets import (
     LINKS,

@@ -35,9 +35,10 @@ from coeld.swarm.deployment.drift import DriftDetector
 from coeld.swarm.deployment.fleet import Fleet, fleet_of, participants
 from coeld.swarm.deployment.planner import plan
 from coeld.swarm.deployment.triggers import DRIFT, GRACE_S, Trigger, triggers
-from coeld.swarm.snapshot import Offer, Swarm
+from coeld.swarm.snapshot import Swarm
 from coeld.wire.demand import COUNTER_MAX
 from coeld.wire.layout import EVENT_CHARS_MAX, PARTICIPANTS_MAX, Layout, decode_layout
+from coeld.wire.offer import Offer
 
 NEVER: Final = float("inf")
 ROUND_S: Final = 0.3

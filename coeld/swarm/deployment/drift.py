@@ -7,8 +7,9 @@ from coeld.swarm.deployment.fleet import Fleet, fleet_of
 from coeld.swarm.deployment.planner import plan, price_ns
 from coeld.swarm.deployment.slow_holders import changed_works, left_out
 from coeld.swarm.deployment.triggers import DRIFT_GAIN_PERCENT, DRIFT_S, GRACE_S
-from coeld.swarm.snapshot import Offer, Swarm
+from coeld.swarm.snapshot import Swarm
 from coeld.wire.layout import Layout, ranks, stages
+from coeld.wire.offer import Offer
 
 NEVER: Final = float("inf")
 SEARCH_INTERVAL_S: Final = 10.0

@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 from coeld.ids import NodeId
 from coeld.sizing.facts import FULL_PACE, CoreShare, GpuOffer, ModelDemand, Pace
 from coeld.sizing.shares import GROUP_MAX, SHARDS_MAX, WORK_MAX
-from coeld.swarm.snapshot import Offer
 from coeld.wire.copying import updated
 from coeld.wire.layout import PARTICIPANTS_MAX, Standing
+from coeld.wire.offer import Offer
 from coeld.wire.records import MeasuredLink
 from coeld.wire.workload import DEFAULT_WORKLOAD, WorkloadSummary
 

@@ -17,8 +17,9 @@ from typing import Final, NamedTuple
 
 from coeld.ids import NodeId
 from coeld.swarm.deployment.fleet import standing_of
-from coeld.swarm.snapshot import Offer, Swarm
+from coeld.swarm.snapshot import Swarm
 from coeld.wire.layout import Layout, Standing
+from coeld.wire.offer import Offer
 
 GRACE_S: Final = 30.0
 """Standby blocks replace a device for this long before the model is placed anew. Most restarts take

@@ -14,7 +14,7 @@ from typing import Final
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import from_bytes
 from coeld.swarm.events import Admit, Effect, EndRequests, OpenVersion, Report
-from coeld.swarm.snapshot import Offer
+from coeld.wire.offer import Offer
 from coeld.wire.records import Release
 from coeld.wire.rollout import NO_VERSIONS, RolloutPhase, RolloutProgress, Versions
 

@@ -14,7 +14,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from coeld.sizing.lot_sets import from_bytes
-from coeld.swarm.snapshot import Offer
+from coeld.wire.offer import Offer
 
 COPIES: Final = 2
 """This many disks should have each part."""

@@ -1,15 +1,10 @@
 """`coeld doctor` finds what prevents answers, and names the command that helps."""
 
 import argparse
-import ipaddress
 import json
 import os
-import platform
-import re
 import shlex
-import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain
@@ -21,20 +16,16 @@ from msgspec import to_builtins
 import coeld
 from coeld import state_files
 from coeld.agent.repair.file_check import FileCheck
-from coeld.diagnosis.checks import RESTART, WAIT, checks, is_alone, machine
+from coeld.diagnosis import host_checks
+from coeld.diagnosis.checks import RESTART, WAIT, checks, is_alone
 from coeld.diagnosis.host_tuning import suggestions, swarm_suggestions
 from coeld.diagnosis.system_facts import system_facts
 from coeld.diagnosis.verdict import FIRST_MODEL, READ_ONLY
 from coeld.errors import CoeldError
 from coeld.host.adapters import connected_adapters
-from coeld.host.child import without_secrets
 from coeld.host.daemon_client import get_status, post_json
-from coeld.host.gpu import install_command
 from coeld.host.places import SERVICE_SOCKET, places
-from coeld.host.sensors import Sensors
-from coeld.host.small_files import text
 from coeld.settings.config import Config, environment_warnings, load
-from coeld.settings.network import is_loopback
 from coeld.store.encoders import Encoders
 from coeld.store.folders import is_read_only, tree_bytes
 from coeld.store.integrity.scrub import (
@@ -47,27 +38,18 @@ from coeld.store.integrity.scrub import (
 )
 from coeld.store.staging import remove_unfinished, unfinished
 from coeld.store.store import SERVICE_STATE, Store, size_text
-from coeld.trust import ciphers, swarm_key
+from coeld.trust import swarm_key
 from coeld.ui.client import add_socket_options, socket_of
 from coeld.ui.models.conflicts import conflict_checks
 from coeld.ui.models.usability import usability_checks
 from coeld.ui.render.overview import request_text
 from coeld.ui.report import write_report
 from coeld.wire.status import Check
-from coeld.wire.status_host import SensorsStatus
 
 STATUS_S: Final = 10.0
 """A daemon that takes longer to report its status counts as hung."""
-SWAPPED_BYTES: Final = 50_000_000
-"""If more of the engine is swapped out, it is the model, which is then read for each token."""
-ALLOW_LOCKING: Final = (
-    "To let coeld lock its weights in memory, install the service (`coeld service install`), or "
-    'run `echo "$USER - memlock unlimited" | sudo tee /etc/security/limits.d/coeld.conf` and log '
-    "in again. A container needs --ulimit memlock=-1."
-)
 IN_TRANSFER_S: Final = 600.0
 """An unused file that is younger than this may belong to a running transfer."""
-PYTHONS: Final = ((3, 11), (3, 14))
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -129,10 +111,10 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
     """Yields the checks in the order in which they depend on each other."""
     yield Check("coeld", coeld.__version__)
     yield from (Check(name, found) for name, found in system_facts().items())
-    yield _python()
+    yield host_checks.python()
     yield from _kernels()
-    yield from _clock()
-    yield from _cipher()
+    yield from host_checks.clock()
+    yield from host_checks.cipher()
     try:
         config = load(arguments.config)
         socket = socket_of(arguments)
@@ -156,7 +138,7 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
         yield from usability_checks(store, config.engine.context_tokens)
         yield from _unused(store, arguments.remove_unused)
         yield from conflict_checks(store, None)
-        yield from _machine(config, store)
+        yield from host_checks.without_daemon(config, store)
         yield Check("daemon", "does not answer", str(exc))
         return
     yield from _state(Path(status.agent.state_dir), arguments.fix, has_daemon=True)
@@ -168,17 +150,17 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
     yield Check("daemon", f"answers on {socket}")
     if status.versions.coeld != coeld.__version__:
         yield Check("daemon", f"has coeld {status.versions.coeld}", RESTART)
-    yield from _swap(Path(f"/proc/{status.engine.pid}"))
+    yield from host_checks.swap(Path(f"/proc/{status.engine.pid}"))
     if fetching := status.weights.fetching:
         yield Check("fetching", fetching)
     yield from checks(status)
     yield from (Check("request", request_text(one)) for one in status.requests)
     if stats := status.engine.stats:
-        yield from suggest_kv_bits(stats.kv_bits, stats.auto_kv_bits)
+        yield from host_checks.suggest_kv_bits(stats.kv_bits, stats.auto_kv_bits)
     if status.engine.gpu and status.engine.gpu.state == "off":
-        yield from _suggest_gpu(config, status.sensors)
+        yield from host_checks.suggest_gpu(config, status.sensors)
     if is_alone(status):
-        yield from _firewall(status.network.host or config.network.host)
+        yield from host_checks.firewall(status.network.host or config.network.host)
     else:
         yield from swarm_suggestions(connected_adapters(), status)
 
@@ -191,13 +173,6 @@ def _accept_links(socket: Path) -> Check:
     return Check("links", "accepted as they are now")
 
 
-def _python() -> Check:
-    least, last = PYTHONS
-    known = least <= sys.version_info[:2] <= last
-    advice = f"coeld needs Python 3.{least[1]} to 3.{last[1]}: install it with one of these."
-    return Check("python", platform.python_version(), "" if known else advice)
-
-
 def _kernels() -> Iterator[Check]:
     try:
         from coeld.engine.model.native import library
@@ -205,23 +180,6 @@ def _kernels() -> Iterator[Check]:
         library()
     except ImportError as exc:
         yield Check("kernels", "missing", str(exc))
-
-
-def _clock() -> Iterator[Check]:
-    """Detects a clock that is behind the files' times. A Raspberry Pi's clock stops while it is
-    off."""
-    if time.time() < Path(coeld.__file__).stat().st_mtime:
-        advice = "Certificates look invalid then. Set it: sudo timedatectl set-ntp true"
-        yield Check("clock", f"{time.strftime('%Y-%m-%d %H:%M')} is in the past", advice)
-
-
-def _cipher() -> Iterator[Check]:
-    if not ciphers.has_aes() and not ciphers.can_order_ciphers():
-        yield Check(
-            "suggestion",
-            "weights are transferred slowly, because this processor has no AES instructions and "
-            "this Python cannot select ChaCha20. Install coeld with the system's Python instead",
-        )
 
 
 def _first_model(config: Config, store: Store) -> str:
@@ -322,72 +280,3 @@ def _unfinished(store: Store, fix: bool) -> Iterator[Check]:
             except CoeldError as exc:
                 advice = str(exc)
         yield Check("unfinished import", f"{name}, {size_text(size)}; {outcome}", advice)
-
-
-def _machine(config: Config, store: Store) -> Iterator[Check]:
-    """Checks the machine directly, when no daemon reports on it."""
-    sensors = Sensors(config.memory.budget_mb, config.device.battery_percent, store.root)
-    sensors.sample()
-    status = sensors.status()
-    yield from machine(status)
-    yield from _suggest_gpu(config, status)
-
-
-def suggest_kv_bits(used: int, automatic: int) -> Iterator[Check]:
-    """Older settings files have 16 written out. It may also be a choice, so no check fails."""
-    if used != automatic:
-        why = (
-            "an 8-bit KV cache makes this model's long prompts faster, and takes half the memory"
-            if automatic == 8
-            else "the 8-bit KV cache may make this model's answers worse"
-        )
-        yield Check("suggestion", f'{why}: write `kv_cache_bits = "auto"` under [engine]')
-
-
-def _suggest_gpu(config: Config, sensors: SensorsStatus) -> Iterator[Check]:
-    """Nothing is wrong without it, so this is no advice that fails the check."""
-    if sensors.gpus and config.engine.gpu == "off":
-        yield Check(
-            "suggestion",
-            "the GPU may read prompts faster, though answers then differ slightly: "
-            f'write `gpu = "auto"` under [engine], and run: {install_command()}',
-        )
-
-
-def _swap(engine: Path) -> Iterator[Check]:
-    """`engine` is the folder of the engine's process in /proc."""
-    found = re.search(r"^VmSwap:\s*(\d+) kB", text(engine / "status"), re.M)
-    swapped_bytes = int(found[1]) * 1024 if found else 0
-    if swapped_bytes > SWAPPED_BYTES:
-        advice = "Each token waits for the disk: end other programs, or lower memory.budget_mb."
-        if not re.search(r"^Max locked memory\s+unlimited", text(engine / "limits"), re.M):
-            advice += f" {ALLOW_LOCKING}"
-        yield Check("swap", f"{swapped_bytes / 1e6:,.0f} MB of the engine are swapped out", advice)
-
-
-def _firewall(host: str) -> Iterator[Check]:
-    """Suggests opening the firewall of a device that should be reachable but sees no other."""
-    if is_loopback(host):
-        return
-    try:
-        around = ipaddress.ip_network(f"{host}/24" if ":" not in host else f"{host}/64", False)
-    except ValueError:
-        return
-    if "ENABLED=yes" in text(Path("/etc/ufw/ufw.conf")):
-        advice = f"If it blocks them: sudo ufw allow from {around}"
-        yield Check("firewall", "ufw is on, and no other device was found", advice)
-    elif _runs("firewalld"):
-        command = f"sudo firewall-cmd --permanent --zone=trusted --add-source={around}"
-        advice = f"If it blocks them: {command} && sudo firewall-cmd --reload"
-        yield Check("firewall", "firewalld is on, and no other device was found", advice)
-
-
-def _runs(service: str) -> bool:
-    command = ["systemctl", "is-active", "--quiet", service]
-    try:
-        done = subprocess.run(
-            command, capture_output=True, env=without_secrets(), timeout=STATUS_S, check=False
-        )
-        return done.returncode == 0
-    except (OSError, subprocess.TimeoutExpired):
-        return False

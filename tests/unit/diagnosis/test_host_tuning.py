@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from coeld.diagnosis.host_checks import swap
 from coeld.diagnosis.host_tuning import suggestions
 from coeld.host import retransmission
 from coeld.host.adapters import Adapter
 from coeld.ui.cli import main
-from coeld.ui.commands.doctor import _swap
 from tests.fakes.cpus import imitate
 from tests.harness.swarm_status import member, typed
 
@@ -125,7 +125,7 @@ def test_offline_cores_are_named(tmp_path, board, online, smt, wanted) -> None:
 @pytest.mark.parametrize("limit", ["8388608", "unlimited"])
 def test_a_swapped_engine_gets_advice_on_locking_only_if_it_is_limited(tmp_path, limit) -> None:
     limits = f"Max locked memory         {limit:21}{limit:21}bytes"
-    (check,) = _swap(imitate(tmp_path, {"status": "VmSwap:\t  900000 kB", "limits": limits}))
+    (check,) = swap(imitate(tmp_path, {"status": "VmSwap:\t  900000 kB", "limits": limits}))
     assert "memory.budget_mb" in check.advice
     assert ("/etc/security/limits.d/" in check.advice) == (limit != "unlimited")
 

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from coeld.diagnosis.problems import lost_table, lost_weights, problems, table_at_risk
 from coeld.ids import ModelHash, NodeId
 from coeld.sizing.facts import ModelDemand
-from coeld.swarm.snapshot import Offer
 from coeld.wire.demand import Installed
+from coeld.wire.offer import Offer
 from coeld.wire.records import DeviceRecord, ModelRecord, Release, TableHolding
 from coeld.wire.rollout import Versions
 

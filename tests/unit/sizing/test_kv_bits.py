@@ -5,6 +5,7 @@ from contextlib import closing
 
 import pytest
 
+from coeld.diagnosis.host_checks import suggest_kv_bits
 from coeld.engine.model.kv_cache.page_format import kv_bytes
 from coeld.engine.serving.open_model import OpenModel
 from coeld.importing.families import FAMILIES
@@ -12,7 +13,6 @@ from coeld.sizing.context import PAGE_TOKENS
 from coeld.sizing.kv_bits import MEASURED, REPORTED, bytes_in, family_kv_bits
 from coeld.store.shape import Attention
 from coeld.ui.cli import main
-from coeld.ui.commands.doctor import suggest_kv_bits
 from tests.unit.planning.test_memory import COMMAND
 from tests.unit.planning.test_plan import shape
 

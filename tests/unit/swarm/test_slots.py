@@ -9,8 +9,8 @@ from coeld.ids import NodeId
 from coeld.sizing.facts import NodeConfig
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.slot import Slot
-from coeld.swarm.snapshot import Offer, offer_for
 from coeld.wire.demand import SLOTS_MAX, Installed, Priority, Release, Want
+from coeld.wire.offer import Offer, offer_for
 from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord, read_record
 from coeld.wire.rollout import Versions
 

@@ -6,8 +6,8 @@ import ssl
 
 import pytest
 
+from coeld.diagnosis import host_checks
 from coeld.trust import ciphers
-from coeld.ui.commands import doctor
 from lab.engines.trusted import member, swarm
 
 
@@ -42,8 +42,8 @@ UNRELATED = ctypes.create_string_buffer(4096)
 def test_another_build_of_python_keeps_aes_and_doctor_says_so(monkeypatch, name, other) -> None:
     monkeypatch.setattr(ciphers, "has_aes", lambda: False)
     monkeypatch.setattr(ciphers, "can_order_ciphers", ciphers.can_order_ciphers.__wrapped__)
-    assert not [*doctor._cipher()]
+    assert not [*host_checks.cipher()]
     monkeypatch.setattr(ciphers, name, other)
     ciphers.prefer_fast_cipher(context := ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     assert "AES" in context.get_ciphers()[0]["name"]
-    assert "cannot select ChaCha20" in next(doctor._cipher()).found
+    assert "cannot select ChaCha20" in next(host_checks.cipher()).found

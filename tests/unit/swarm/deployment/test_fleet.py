@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from coeld.ids import ModelHash, NodeId
 from coeld.sizing.facts import UNSHARED, CoreShare, ModelDemand
 from coeld.swarm.deployment.fleet import LAN, FleetLink, fleet_of, participants
-from coeld.swarm.snapshot import Offer
+from coeld.wire.offer import Offer
 from coeld.wire.records import DeviceRecord, MeasuredLink
 
 DEMAND = ModelDemand(ModelHash("5e" * 32), "m", 4, 2, 1000, 500)

@@ -5,6 +5,7 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.diagnosis.checks import machine
+from coeld.diagnosis.host_checks import suggest_gpu
 from coeld.host.gpu import GpuSensor
 from coeld.host.sensors import Sensors
 from coeld.ids import ModelHash, NodeId
@@ -13,9 +14,8 @@ from coeld.sizing.facts import GpuOffer, ModelDemand, Resources
 from coeld.swarm.deployment.fleet import fleet_of
 from coeld.swarm.deployment.planner import predicted_winner
 from coeld.swarm.perception.thresholds import with_resources
-from coeld.swarm.snapshot import Offer
-from coeld.ui.commands.doctor import _suggest_gpu
 from coeld.wire.ipc.gpu import GpuStatus
+from coeld.wire.offer import Offer
 from coeld.wire.records import DeviceRecord
 
 GB = 10**9
@@ -95,9 +95,9 @@ def test_doctor_suggests_a_gpu_that_it_finds_and_names_one_that_has_failed(tmp_p
     found = [(gpu.name, gpu.memory_free_bytes) for gpu in GpuSensor(tmp_path).read()]
     assert found == [("Intel GPU", None), ("AMD GPU", 7 * GB)]
     sensors = Sensors(0, 0, tmp_path, tmp_path).status()
-    (suggestion,) = _suggest_gpu(parse(""), sensors)
+    (suggestion,) = suggest_gpu(parse(""), sensors)
     assert ('`gpu = "auto"` under' in suggestion.found, suggestion.advice) == (True, "")
-    assert not [*_suggest_gpu(parse('[engine]\ngpu = "auto"'), sensors)]
+    assert not [*suggest_gpu(parse('[engine]\ngpu = "auto"'), sensors)]
     *_, check = machine(sensors, GpuStatus("failed", "it has not answered for 30 s"))
     assert ("not answered" in check.found, "CPU computes" in check.advice) == (True, True)
 

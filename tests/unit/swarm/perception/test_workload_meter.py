@@ -8,7 +8,8 @@ import pytest
 
 from coeld.swarm.events import Answered
 from coeld.swarm.perception.workload import HALF_LIFE_PERIODS, NEVER, WorkloadMeter
-from coeld.swarm.snapshot import Offer, Swarm
+from coeld.swarm.snapshot import Swarm
+from coeld.wire.offer import Offer
 from coeld.wire.records import DeviceRecord, ModelRecord
 from coeld.wire.workload import DEFAULT_WORKLOAD, PeriodTotals
 from lab.simulation.fleets import granite
