@@ -94,7 +94,7 @@ class StatusReporter:
             backend=shown.backend,
             gpu=shown.gpu,
             links=[LinkStatus(*link) for link in parts.reach.links.measured],
-            token=token_time(parts.node.slots[shown.index], stats.token_us if stats else 0),
+            token=token_time(parts.node.slots[shown.index]),
             stats=stats,
         )
 

@@ -70,15 +70,14 @@ def describe(slot: Slot) -> NodeStatus:
     )
 
 
-def token_time(slot: Slot, measured_us: int) -> TokenTimeStatus | None:
-    """Compare the swarm's latest time per token, or else this engine's, with the prediction."""
+def token_time(slot: Slot) -> TokenTimeStatus | None:
+    """Compare the swarm's latest time per token with the prediction."""
     if (predicted_us := predicted_token_us(slot)) is None:
         return None
-    if (swarm := slot.swarm) and swarm.decode:
-        measured_us = swarm.decode.token_us
+    measured_us = swarm.decode.token_us if (swarm := slot.swarm) and swarm.decode else None
     off = predicted_us / measured_us - 1 if measured_us else None
     error_percent = None if off is None else round(100 * off, 1)
-    return TokenTimeStatus(predicted_us, measured_us or None, error_percent)
+    return TokenTimeStatus(predicted_us, measured_us, error_percent)
 
 
 def predicted_token_us(slot: Slot) -> int | None:

@@ -149,7 +149,7 @@ def test_every_member_knows_the_latest_measured_speed():
         world.feed(device, Answered(10, 50, 5.0, token_us))
         world.run(130)
         for node in world.nodes():
-            assert token_time(node.slots[0], 1).measured_us == token_us
+            assert token_time(node.slots[0]).measured_us == token_us
             assert node.status().routes.decode_time_percent == 100 * factor
 
 
