@@ -277,7 +277,7 @@ def swarm_machines(status: DaemonStatus, needs_engine: bool = True) -> tuple[Mac
     if not 1 <= len(members) <= DEVICES_MAX:
         raise ConfigError(
             f"the running swarm has {len(members)} devices with an engine, expected 1 to "
-            f"{DEVICES_MAX}. See coeld status."
+            f"{DEVICES_MAX}. See `coeld status`."
         )
     return tuple(_running_machine(each, status.storage.reserve_bytes) for each in members)
 

@@ -111,7 +111,7 @@ def check_room(records: Iterable[TokenRecord], token: Token) -> None:
     if sum(record.expires_at > token.created_at for record in records) >= TOKENS_MAX:
         raise BadRequest(
             f"this swarm has {TOKENS_MAX} tokens that have not reached their expiry, which is the "
-            "limit. Reuse one, as it admits any number of devices, or use a code: coeld invite."
+            "limit. Reuse one, as it admits any number of devices, or run `coeld invite`."
         )
 
 

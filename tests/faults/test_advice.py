@@ -1,9 +1,11 @@
 """An owner pastes each kind of advice as it is printed, and gets what it promised."""
 
+import ast
 import re
 import shlex
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,14 +13,15 @@ import pytest
 from coeld.errors import ConfigError
 from coeld.settings.config import parse
 from coeld.store.store import Store
-from coeld.ui.cli import main
+from coeld.ui.cli import COMMANDS, main
 from lab.daemons.agents import Daemon, running, serving
 from lab.daemons.several_models import coeld, streaming, swarm_of
 from lab.models.importing import linked
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
 
-DEPLOYED = (Path(__file__).parents[2] / "deploy/agent.toml").read_text()
+ROOT = Path(__file__).parents[2]
+DEPLOYED = (ROOT / "deploy/agent.toml").read_text()
 Captured = pytest.CaptureFixture[str]
 
 
@@ -39,6 +42,28 @@ def refusal(text: str) -> str:
     with pytest.raises(ConfigError) as caught:
         parse(text)
     return str(caught.value)
+
+
+def messages(tree: ast.AST) -> Iterator[str]:
+    """Yields a module's strings without its docstrings, with X for each formatted value."""
+    if isinstance(tree, ast.JoinedStr):
+        yield "".join(part.value if isinstance(part, ast.Constant) else "X" for part in tree.values)
+    elif isinstance(tree, ast.Constant):
+        yield str(tree.value)
+    elif not (isinstance(tree, ast.Expr) and isinstance(tree.value, ast.Constant)):
+        for child in ast.iter_child_nodes(tree):
+            yield from messages(child)
+
+
+def test_no_punctuation_sticks_to_a_command_that_an_owner_may_paste() -> None:
+    command = rf"(?<!does )\bcoeld ({'|'.join(COMMANDS)})\b[^\n]*?[.,;](\s|$)"
+    found = [
+        f"{path}: {text}"
+        for path in (ROOT / "coeld").rglob("*.py")
+        for text in messages(ast.parse(path.read_text("utf-8")))
+        if re.search(command, re.sub("`.*?`", "", text))
+    ]
+    assert found == []
 
 
 @pytest.mark.parametrize("section", ["engine", "swarm"])
@@ -129,3 +154,16 @@ def test_the_first_invitation_waits_for_a_running_answer(tmp_path: Path) -> None
         out, err = invite.communicate(timeout=60)
         assert ("coeld join" in out, "mDNS" in out, "restarts" in err) == (True, True, True)
         device.wait(lambda status: status["network"]["encrypted"])
+
+
+@pytest.mark.swarm
+def test_answers_of_a_few_tokens_are_not_shown_as_the_measured_speed(tmp_path, tiny_store) -> None:
+    device = Daemon(tmp_path / "pi", tiny_store.root, memory={"budget_mb": 100})
+    with running(device):
+        device.wait(serving)
+        ask = {"prompt": "hello", "ignore_eos": True}
+        assert device.request("POST", "/v1/completions", ask | {"max_tokens": 3})[0] == 200
+        engine = device.wait(lambda status: status["engine"]["stats"]["token_us"])["engine"]
+        assert engine["token"]["measured_us"] is None
+        assert device.request("POST", "/v1/completions", ask | {"max_tokens": 24})[0] == 200
+        device.wait(lambda status: status["engine"]["token"]["measured_us"])

@@ -5,6 +5,7 @@ Requests wait for their model in coeld.agent.queueing.request_queue.
 
 import asyncio
 import math
+import shlex
 import time
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -173,7 +174,7 @@ class Models:
             holder = self._holders[found.name][1]
             raise NoModel(
                 f"{found.name} is on {holder.name or holder.origin}, which is asleep, switched off "
-                "or out of reach. Wake it, or install the model on another device: coeld model add."
+                "or out of reach. Wake it, or install the model elsewhere with `coeld model add`."
             )
         return found
 
@@ -210,7 +211,8 @@ class Models:
         if not wanted:
             await self.refresh()
         names = [model.name for model in self.installed() if model.kind == kind]
-        advice = f"Name one of: {', '.join(names)}." if names else "Install one: coeld model list."
+        install = "Install one that `coeld model list` names."
+        advice = f"Name one of: {', '.join(names)}." if names else install
         if not wanted and len(names) > 1:  # their results cannot be compared
             raise BadRequest(f"model is missing. {advice}", "model")
         found = await self.find(wanted or "".join(names))
@@ -240,7 +242,7 @@ class Models:
         names = ", ".join(model.name for model in self.listing()) or "none"
         return UnknownModel(
             f"The model {wanted[:200]!r} is not installed on any device. Installed: {names}. Name "
-            "one of these, leave model out, or install it: coeld model add."
+            "one of these, leave model out, or install it with `coeld model add`."
         )
 
     def _pending_installs(self) -> dict[str, str]:
@@ -251,9 +253,9 @@ class Models:
     def _why_absent(self) -> str:
         name, root, errors = self.default, self.library.root, self.library.errors
         missing = (
-            f"no model {name or 'at all'} is installed in {root}. Install one: coeld model add "
-            f"{name or 'smollm2-135m-instruct'} --store {root}. It is opened as soon as it is "
-            "there."
+            f"no model {name or 'at all'} is installed in {root}. Install one: `coeld model add "
+            f"{name or 'smollm2-135m-instruct'} --store {shlex.quote(str(root))}`. It is opened as "
+            "soon as it is there."
         )
         installs = self._pending_installs()
         installing = installs.get(name or next(iter(installs), ""))

@@ -309,7 +309,7 @@ class EngineClient:
         self._emit(Tick())  # the node has to gossip it
         if finding.condition is Condition.HUNG and finding.why:
             log.warning("the engine makes no progress, so other members take over its answers")
-            text = "the engine makes no progress. Ask again, and see coeld status."
+            text = "the engine makes no progress. Ask again, and see `coeld status`."
             for requests in self.embeddings.requests, *(slot.requests for slot in self.slots):
                 requests.cancel_movable(EngineHung(text))
 

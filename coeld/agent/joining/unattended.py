@@ -44,7 +44,7 @@ def already_joined(key: SwarmKey | None, token: Token | None) -> SwarmKey | None
     """Return `key` if it is of the token's swarm, so that joining again changes nothing; None if
     the device has no key. Raises BadRequest if it is in another swarm."""
     if key and not (token and key.token(token.id)):
-        raise BadRequest(f"this device is in the swarm {key.name!r}: coeld leave first.")
+        raise BadRequest(f"this device is in the swarm {key.name!r}: run `coeld leave` first.")
     return key
 
 

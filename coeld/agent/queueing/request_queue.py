@@ -308,7 +308,7 @@ class RequestQueue:
                 raise NotCovered(f"{waiter.name} cannot be loaded: {reason}")
             raise client.not_ready()
         if overdue_s > (OPENING_S if slot.swarm and slot.swarm.opening else STALL_S):
-            text = f"Loading {waiter.name} makes no progress: see coeld status, and ask again."
+            text = f"Loading {waiter.name} makes no progress: see `coeld status`, and ask again."
             raise NotCovered(text)
 
 

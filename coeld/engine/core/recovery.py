@@ -47,7 +47,7 @@ SETBACKS_MAX: Final = 10
 DIVERGENCES_MAX: Final = 1
 """If ranks disagree and no culprit can be replaced, a request is computed again this often."""
 HARDWARE_ADVICE: Final = (
-    "Run coeld doctor --fix on the devices, and check their power supply, cooling and overclocking."
+    "Run `coeld doctor --fix` on the devices, and check their power, cooling and overclocking."
 )
 
 
@@ -146,7 +146,7 @@ class Recovery:
             what = "The devices that run this model's layers fail one after the other"
         else:
             what = f"Experts could not be reached for {patience_s:g} s"
-        advice = "the swarm is re-organising or a link is down. See coeld status, and ask again."
+        advice = "the swarm is re-organising or a link is down. See `coeld status`, and ask again."
         return NotCovered(f"{what} ({error}): {advice}", 0)
 
     def _is_hopeless(self, request: Request, now_s: float, patience_s: float) -> bool:
@@ -183,6 +183,6 @@ def _out_of_memory(request: Request, error: CacheFull, route: Route) -> FinishRe
         return "length"
     who = "A device has left, and the others have" if moved else "A device has"
     return Overloaded(
-        f"{who} no memory for {len(request.tokens)} tokens ({error}). See coeld status. "
+        f"{who} no memory for {len(request.tokens)} tokens ({error}). See `coeld status`. "
         "Shorten the prompt, add a device, or free memory there."
     )

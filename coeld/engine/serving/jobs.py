@@ -183,7 +183,7 @@ class JobRunner:
         begun waits for missing devices, like any running answer. Raises CoeldError."""
         model = self.model
         if model is None:
-            raise NoModel("No model is open on this device yet: see coeld status.")
+            raise NoModel("No model is open on this device yet: see `coeld status`.")
         table = model.board.table
         if table is not None and table.missing_bytes and not has_begun:
             raise not_covered(table.missing_bytes)

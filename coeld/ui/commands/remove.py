@@ -50,9 +50,7 @@ def run(arguments: argparse.Namespace) -> None:
             "meet a member that has it."
         )
     if locked_out := done.get("locked_out"):
-        print(
-            f"Locked out until they join again (coeld leave, coeld join): {', '.join(locked_out)}."
-        )
+        print(f"Locked out until they run `coeld leave` and join again: {', '.join(locked_out)}.")
     if revoked := done.get("revoked_tokens"):
         print(
             f"All join tokens are revoked, because it knew them: {', '.join(revoked)}. "

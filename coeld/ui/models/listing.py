@@ -194,7 +194,7 @@ def _print_unfinished(imports: list[Row], where: str) -> None:
 def _print_available(models: list[Row]) -> None:
     if not models:
         return
-    print("\navailable (coeld run NAME, or coeld model add NAME); speeds are predictions:")
+    print("\navailable (`coeld run NAME` or `coeld model add NAME`); speeds are predictions:")
     rows = [["name", "download", "size", "devices", *_fits(models[0]), "licence", ""]]
     for model in models:
         sizes = size_text(model["download_bytes"]), size_text(model["installed_bytes"])

@@ -42,7 +42,7 @@ def watch(socket: Path) -> None:
     """Shows the swarm until Ctrl-C, even across restarts of the daemon. Raises CoeldError."""
     console = Console(highlight=False)
     if not console.is_terminal:
-        raise CoeldError("--watch needs a terminal. Programs read coeld status --json.")
+        raise CoeldError("--watch needs a terminal. Programs read `coeld status --json`.")
     before, before_s = None, 0.0
     with (
         suppress(KeyboardInterrupt),

@@ -61,5 +61,5 @@ REMEDIES: Final = {
     **dict.fromkeys(BUDGET_FIELDS, "Only a chat has a reasoning budget."),
     "mirostat": "Sample with temperature and min_p or top_p instead.",
     "samplers": "temperature_last selects llama.cpp's usual order, and /completion takes samplers.",
-    "lora": "Merge the LoRA adapter into its base model, and add the result with coeld model add.",
+    "lora": "Merge the LoRA adapter into its base model, and install that with `coeld model add`.",
 }

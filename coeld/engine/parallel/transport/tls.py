@@ -68,7 +68,7 @@ class TlsTrust:
         if not context:
             raise StartError(
                 f"connections cannot be encrypted: {(why.value or b'').decode()} ({self._path}). "
-                "Install OpenSSL 3 (apt install libssl3), or leave the swarm: coeld leave."
+                "Install OpenSSL 3 with `apt install libssl3`, or run `coeld leave`."
             )
         return int(context)
 
