@@ -261,6 +261,23 @@ def test_a_group_shows_every_share_and_memory_counts_all_open_models(
     assert browser.run(drawn) == "Reading the prompt: 25 % (2,475 of 9,900 tokens), about 45 s left"
 
 
+def test_every_member_that_answers_alone_has_the_whole_share(url: str, browser: Browser) -> None:
+    status = swarm(member(0), member(1), member(2))
+    *others, me = (one["node"] for one in status["node"]["members"])
+    whole = [[layer, 0, 8] for layer in range(30)]
+    status["node"]["routes"] |= {"primary": {me: whole}, "answering_alone": others}
+    status["node"]["owners"] = dict.fromkeys([*others, me], whole)
+    browser.open(url)
+    shown = f"""(async () => {{
+        const {{ facts }} = await import("/page/facts.js");
+        const {{ draw }} = await import("/page/picture.js");
+        const status = {json.dumps(status)};
+        draw(facts(status, [status]));
+        return [...document.querySelectorAll("text.figure")].map((figure) => figure.textContent);
+    }})()"""
+    assert browser.run(shown) == ["100%"] * 3
+
+
 def test_a_system_prompt_a_text_file_and_an_edit_reach_the_model_and_are_saved(
     url: str, browser: Browser
 ) -> None:

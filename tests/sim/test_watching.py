@@ -124,6 +124,7 @@ def test_a_model_that_one_device_holds_or_none_is_explained() -> None:
     text = explained(world, world.device(0))
     assert "100 %, sharing would not be faster" in text
     assert "100 %, answers alone" in text
+    assert "and a full copy on 1 more" in " ".join(text.split())
 
     world = world_of(0, granite(), [spec(granite(), 0.1, offloads=False)] * 2)
     world.start_all()

@@ -280,6 +280,17 @@ def test_names_of_devices_are_printed_as_text(monkeypatch, capsys) -> None:
     assert r"requests to [/srv]\x1b[2J" in capsys.readouterr().out
 
 
+def test_a_plan_of_the_running_swarm_names_the_device_to_add(monkeypatch, capsys) -> None:
+    member = {
+        "status": "alive", "engine": True, "name": "attic", "node": "a" * 16,
+        "memory_budget_bytes": 4 * 10**9, "kernel_mb_per_s": 9000,
+    }  # fmt: skip
+    status = typed({"node": {"members": [member, member | {"node": "b" * 16, "name": "shed"}]}})
+    monkeypatch.setattr("coeld.ui.commands.plan.get_status", lambda _: status)
+    assert main(["plan", "--swarm", "--model", "Granite-3-1B-A400M"]) == 0
+    assert "one more device like shed" in capsys.readouterr().out
+
+
 def test_a_model_that_fits_a_running_devices_budget_fits_its_plan() -> None:
     demand = shape("SmolLM2-135M").demand(8)
     member = {

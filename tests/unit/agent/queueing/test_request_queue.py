@@ -16,11 +16,12 @@ from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.queueing import request_queue
 from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.agent.shared_state.replica import Replica
-from coeld.errors import Updating
+from coeld.errors import NotCovered, Updating
 from coeld.settings.config import Config
 from coeld.store.store import Store
 from coeld.swarm import events
 from coeld.swarm.node import Node
+from coeld.wire.ipc.events import Pong
 from coeld.wire.requests import Done, GenerationRequest
 from coeld.wire.rollout import RolloutProgress
 from tests.unit.agent.engine_link.test_engine_client import FAKE, HELLO
@@ -155,5 +156,22 @@ def test_an_admitted_request_that_never_ends_delays_a_switch_only_until_the_limi
         async with running(two_versions, drain_ms=100) as device, device.queue.using("tiny"):
             await device.begin_switch()
             assert await device.versions(HELLO) == [2]
+
+    asyncio.run(main())
+
+
+def test_a_load_is_waited_for_as_long_as_the_engine_reads_weights(two_versions) -> None:
+    async def main() -> None:
+        async with running(two_versions) as device:
+            waiter = request_queue._Waiter(0, "tiny")
+
+            def check(minutes: int, read_bytes: int) -> None:
+                device.engine._handle(Pong(read_bytes=read_bytes))
+                device.queue._check_loading(waiter, device.client, 60.0 * minutes)
+
+            for minutes in range(60):
+                check(minutes, read_bytes=minutes)
+            with pytest.raises(NotCovered, match="makes no progress"):
+                check(62, read_bytes=59)
 
     asyncio.run(main())
