@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from coeld.engine.process import Engine
 from coeld.engine.serving.agent_link import AgentLink
+from coeld.engine.serving.bench.threads import choose_threads
 from coeld.engine.serving.vision.images import Images
-from coeld.engine.worker.threads import choose_threads
 from coeld.host.heap import keep_freed_buffers, use_one_heap
 from coeld.host.logs import configure_logging
 from coeld.wire.ipc.events import StartFailed

@@ -25,10 +25,10 @@ from coeld.engine.parallel.transport.paths import Paths
 from coeld.engine.parallel.transport.server import PeerServer
 from coeld.engine.parallel.transport.tls import TlsTrust
 from coeld.engine.serving.agent_link import AgentLink
-from coeld.engine.serving.embedding_worker import EmbeddingWorker
+from coeld.engine.serving.bench.calibrate import KernelCalibration
 from coeld.engine.serving.open_model import OpenModel
 from coeld.engine.serving.slot import EngineSlot, SlotServices
-from coeld.engine.worker.calibrate import KernelCalibration
+from coeld.engine.serving.text_encoders import EmbeddingWorker
 from coeld.host.heap import give_memory_back, resident_bytes
 from coeld.ids import NodeId
 from coeld.wire.demand import SLOTS_MAX

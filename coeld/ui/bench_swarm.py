@@ -13,8 +13,7 @@ from typing import Any, Final
 from msgspec import to_builtins
 
 from coeld.diagnosis.system_facts import system_facts
-from coeld.engine.serving.bench import measure, prompts
-from coeld.engine.worker import calibrate
+from coeld.engine.serving.bench import calibrate, measure, prompts
 from coeld.errors import NoModel
 from coeld.host.daemon_client import get_status, post_json
 from coeld.host.memory import default_budget_bytes, read_memory

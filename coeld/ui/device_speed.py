@@ -68,8 +68,8 @@ def _kernels(config: Config) -> Kernels | None:
 
 def _main(state_dir: Path, threads: int) -> None:
     from coeld.engine.model.threads import use_threads
-    from coeld.engine.worker.calibrate import KernelCalibration
-    from coeld.engine.worker.threads import choose_threads
+    from coeld.engine.serving.bench.calibrate import KernelCalibration
+    from coeld.engine.serving.bench.threads import choose_threads
 
     with suppress(OSError):
         state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)

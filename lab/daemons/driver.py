@@ -33,7 +33,7 @@ COELD = Path(sys.executable).with_name("coeld")
 MEASURE = """
 import sys
 from pathlib import Path
-from coeld.engine.worker.calibrate import conditions, measure
+from coeld.engine.serving.bench.calibrate import conditions, measure
 from coeld.engine.model.threads import use_threads
 from coeld.host.small_files import write_cached
 threads = int(sys.argv[2])

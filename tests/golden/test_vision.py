@@ -12,10 +12,10 @@ from coeld.engine.serving.bench.measure import TokenCollector, finish
 from coeld.engine.serving.open_model import OpenModel
 from coeld.engine.serving.text.prompts import prompt_for
 from coeld.engine.serving.text.tokenizer import Context
-from coeld.engine.serving.vision.clip_graph import clip_inputs
 from coeld.engine.serving.vision.clips import Clip
 from coeld.engine.serving.vision.encoder import VisionEncoder
 from coeld.engine.serving.vision.images import ImageFile
+from coeld.engine.worker.clip_graph import clip_inputs
 from coeld.engine.worker.encoder import open_graph
 from coeld.importing.encoders.vision_import import VisionImport
 from coeld.importing.families import blueprint

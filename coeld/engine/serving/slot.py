@@ -25,6 +25,7 @@ from coeld.engine.parallel.transport.connection import Introduction
 from coeld.engine.parallel.transport.paths import Paths
 from coeld.engine.parallel.transport.server import PeerServer
 from coeld.engine.parallel.transport.tls import TlsTrust
+from coeld.engine.serving.bench.calibrate import KernelCalibration
 from coeld.engine.serving.budget import tokenizer_can_wait
 from coeld.engine.serving.conversations.recall import Recall
 from coeld.engine.serving.conversations.turns import TurnTracker
@@ -33,7 +34,6 @@ from coeld.engine.serving.loader import FAILURES, Loader
 from coeld.engine.serving.open_model import OpenModel
 from coeld.engine.serving.pruning.pruner import Pruner
 from coeld.engine.serving.self_test import self_test
-from coeld.engine.worker.calibrate import KernelCalibration
 from coeld.host.heap import give_memory_back
 from coeld.ids import ModelHash, NodeId
 from coeld.store.manifest import Manifest

@@ -58,7 +58,7 @@ class Client:
             fds = always.enter_context(theirs).fileno(), memory_fd
             provider = msgspec.json.encode(self.provider)
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "coeld.engine.model.ort.worker", *map(str, fds), provider],
+                [sys.executable, "-m", "coeld.engine.worker.gpu", *map(str, fds), provider],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 pass_fds=fds,

@@ -14,8 +14,8 @@ import numpy as np
 import onnxruntime as ort
 
 from coeld.compression.rows import Rows
-from coeld.engine.serving.vision.clip_graph import clip_inputs, for_clips
 from coeld.engine.serving.vision.clips import Clip
+from coeld.engine.worker.clip_graph import clip_inputs, for_clips
 from coeld.engine.worker.encoder import UNABLE, open_graph
 from coeld.errors import BadChecksum, ModelError, Overloaded
 from coeld.host.heap import give_memory_back

@@ -15,10 +15,10 @@ from coeld.engine.model.batch import ImageSpan
 from coeld.engine.parallel.transport import frames
 from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.transport.connection import Introduction
-from coeld.engine.serving.vision.decoding import decode, measure
 from coeld.engine.serving.vision.dispatch import Dispatch, Tile, fail, serve
 from coeld.engine.serving.vision.encoder import VisionEncoder
 from coeld.engine.serving.vision.tilings import PLACEHOLDER, Pixels, cut, tiling_of
+from coeld.engine.worker.decoding import decode, measure
 from coeld.errors import BadRequest, ModelError
 from coeld.ids import NodeId
 from coeld.store.manifest import Manifest

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from coeld.engine.serving.vision.decoding import Size
+from coeld.engine.worker.decoding import Size
 from coeld.store.vision import IMAGE_TOKEN, Family, Tower
 
 Pixels = NDArray[np.uint8]

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 from PIL import ExifTags, Image, ImageOps
 
-from coeld.engine.serving.vision import decoding
-from coeld.engine.serving.vision.decoding import decode, measure
+from coeld.engine.worker import decoding
+from coeld.engine.worker.decoding import decode, measure
 from coeld.errors import BadRequest
 from coeld.host.memory import MemoryReading
 
@@ -125,7 +125,7 @@ HUNGRY = {
 UNDER_LIMITS = """
 import pathlib, resource, sys, psutil
 from coeld.errors import BadRequest
-from coeld.engine.serving.vision.decoding import Image, decode
+from coeld.engine.worker.decoding import Image, decode
 Image.init()
 for path in pathlib.Path(sys.argv[1]).iterdir():
     data = path.read_bytes()

@@ -1,4 +1,4 @@
-"""`python -m coeld.engine.model.ort.worker SOCKET MEMORY PROVIDER` is the only process that loads a
+"""`python -m coeld.engine.worker.gpu SOCKET MEMORY PROVIDER` is the only process that loads a
 GPU driver.
 
 A driver may crash, hang or keep memory; none of that reaches the engine. The worker ends after its

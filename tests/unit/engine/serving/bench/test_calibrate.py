@@ -13,10 +13,11 @@ from coeld.engine.model import native, verification
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.graphs import Graph
 from coeld.engine.model.native.sessions import OnnxRuntimeError
+from coeld.engine.serving.bench import calibrate
+from coeld.engine.serving.bench.calibrate import KernelCalibration
 from coeld.engine.serving.loader import Loader
 from coeld.engine.serving.open_model import OpenModel
-from coeld.engine.worker import calibrate, timing
-from coeld.engine.worker.calibrate import KernelCalibration
+from coeld.engine.worker import timing
 from coeld.errors import FrameError, ModelError
 from coeld.ids import Lot
 from coeld.importing.quantize.precision import Precision

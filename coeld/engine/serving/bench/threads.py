@@ -15,7 +15,7 @@ from statistics import geometric_mean
 from typing import Final
 
 from coeld.engine.model.threads import use_threads
-from coeld.engine.worker.calibrate import machine_is_quiet, processor
+from coeld.engine.serving.bench.calibrate import machine_is_quiet, processor
 from coeld.engine.worker.timing import MAKERS
 from coeld.host.child import environment
 from coeld.host.cpu.topology import ThreadPlan, plan_for, thread_plans

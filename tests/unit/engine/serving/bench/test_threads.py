@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from coeld.engine.worker import threads
+from coeld.engine.serving.bench import threads
 from coeld.host.cpu.topology import ThreadPlan
 from tests.fakes.cpus import imitate, per_cpu
 
