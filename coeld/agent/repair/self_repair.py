@@ -21,6 +21,7 @@ from coeld.diagnosis.verdict import DAMAGED
 from coeld.errors import ModelError
 from coeld.host.disk_threads import in_state_thread
 from coeld.host.places import Places
+from coeld.host.small_files import read_cached, write_cached
 from coeld.settings.config import Config
 from coeld.state_files import SPARE_SUFFIX
 from coeld.store.folders import is_read_only
@@ -34,8 +35,10 @@ POLL_S: Final = 2.0
 RETRY_S: Final = 60.0
 """A repair that a busy store or an I/O error has put off is tried again after this long."""
 SCRUB_GAP_S: Final = 600.0
-"""The first routine scrub begins this long after the start. No two scrubs are closer than this."""
+"""No routine scrub begins sooner after the start. No two scrubs are closer than this."""
 SCRUB_S: Final = 7 * 24 * 3600.0
+SCRUB_FILE: Final = "scrub.json"
+"""This state file has the time at which the last scrub ended."""
 SCRUB_BYTES_PER_S: Final = 10e6
 """A routine scrub leaves most of a memory card's bandwidth to requests."""
 LEFTOVER_S: Final = 24 * 3600.0
@@ -152,16 +155,28 @@ class SelfRepair:
             self._emit(report)
 
     async def _scrub_regularly(self) -> None:
-        wait_s = SCRUB_GAP_S
+        await wait_at_most(self._damage_seen, SCRUB_GAP_S)
+        await wait_at_most(self._damage_seen, await in_state_thread(self._until_due_s))
         while True:
-            await wait_at_most(self._damage_seen, wait_s)
             try:
+                await in_state_thread(self._note_scrub, None)  # it stays due through a restart
                 await self._scrub()
+                await in_state_thread(self._note_scrub, time.time())
             except (ModelError, OSError) as exc:
                 log.warning("the store's files could not all be checked: %s", exc)
             self._damage_seen.clear()
             await asyncio.sleep(SCRUB_GAP_S)
-            wait_s = SCRUB_S
+            await wait_at_most(self._damage_seen, SCRUB_S)
+
+    def _until_due_s(self) -> float:
+        """Call it some time after the start, when a board without a clock has been told the time. A
+        scrub is due at once if the last one is unknown, or lies in the future."""
+        last_s = read_cached(self._state_dir / SCRUB_FILE, {"store": str(self._store_dir)})
+        age_s = time.time() - last_s if isinstance(last_s, float) else SCRUB_S
+        return SCRUB_S - age_s if 0 <= age_s < SCRUB_S else 0.0
+
+    def _note_scrub(self, at_s: float | None) -> None:
+        write_cached(self._state_dir / SCRUB_FILE, {"store": str(self._store_dir)}, at_s)
 
     async def _scrub(self) -> None:
         store, cancelled = Store(self._store_dir), threading.Event()
