@@ -71,12 +71,14 @@ class Sampling:
         """Return whether logits are changed before a token is drawn."""
         return any(self.penalties) or bool(self.logit_bias)
 
-    def generator(self) -> np.random.Generator:
+    def generator(self) -> "np.random.Generator":
         # numpy takes no negative ones
         return np.random.default_rng(None if self.seed is None else self.seed & SEED_MASK)
 
 
-def choose(logits: NDArray[np.float32], sampling: Sampling, generator: np.random.Generator) -> int:
+def choose(
+    logits: NDArray[np.float32], sampling: Sampling, generator: "np.random.Generator"
+) -> int:
     """Return the next token for logits (V,)."""
     if sampling.temperature < GREEDY_BELOW:
         return int(logits.argmax())

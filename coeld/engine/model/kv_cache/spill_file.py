@@ -14,9 +14,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
-
 from coeld.engine.model.kv_cache.page import Copy, Extent
 from coeld.trust.ciphers import has_aes
 
@@ -32,6 +29,9 @@ class SpillFile:
 
     def __init__(self, folder: Path) -> None:
         """Raises OSError."""
+        # This takes 6 MB, and most engines never need it.
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
+
         with tempfile.TemporaryFile(dir=folder) as file:
             self._fd = os.dup(file.fileno())
         weakref.finalize(self, os.close, self._fd).atexit = False
@@ -63,6 +63,8 @@ class SpillFile:
 
     def read(self, extent: Extent) -> bytes | None:
         """Return None if the extent is damaged or unreadable."""
+        from cryptography.exceptions import InvalidTag
+
         try:
             data = os.pread(self._fd, extent.bytes, extent.offset)
             os.posix_fadvise(self._fd, extent.offset, _blocks(extent), os.POSIX_FADV_DONTNEED)

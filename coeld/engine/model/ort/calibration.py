@@ -181,7 +181,7 @@ class GpuCalibration:
         return {f"{name}.w": levels.reshape(n, k // form.block, -1), f"{name}.s": scales}
 
 
-def random_tiled(rng: np.random.Generator, n: int, k: int, name: str) -> Tiled:
+def random_tiled(rng: "np.random.Generator", n: int, k: int, name: str) -> Tiled:
     fmt = TILE_FORMATS[name]
     data = rng.integers(0, 256, fmt.shape(n, k), np.uint8)
     for field in fmt.fields.keys() & {"d", "m"}:

@@ -8,12 +8,13 @@ per property already written. All other values are left to llguidance.
 import json
 from collections.abc import Callable
 from functools import cache
-from typing import Any, Final
-
-from llguidance import LLMatcher, LLTokenizer
+from typing import TYPE_CHECKING, Any, Final
 
 from coeld.engine.serving.text.schemas import Schema, alternatives, problem, resolved, standalone
 from coeld.engine.serving.text.strings import ANY, either, literal, text_of
+
+if TYPE_CHECKING:
+    from llguidance import LLTokenizer
 
 PROPERTIES_MAX: Final = 64
 """A rule's parameter has this many bits."""
@@ -172,6 +173,8 @@ class ArgumentRules:
 
     def accepts(self, schema: Schema, source: str) -> bool:
         """Return whether a JSON text fits a part of the tool's schema."""
+        from llguidance import LLMatcher
+
         if not self._is_possible(schema):
             return False
         start = f"start: {self._value(schema)}"
@@ -180,7 +183,9 @@ class ArgumentRules:
 
 
 @cache
-def _bytes() -> LLTokenizer:
+def _bytes() -> "LLTokenizer":
+    from llguidance import LLTokenizer
+
     return LLTokenizer("byte")
 
 

@@ -5,12 +5,13 @@ result depends on the answer's tokens alone, so a continued answer is closed in 
 """
 
 from collections.abc import Iterator, Mapping
-from typing import Final
-
-from llguidance import LLMatcher, LLTokenizer
+from typing import TYPE_CHECKING, Final
 
 from coeld.engine.serving.text.calls import END_CDATA
 from coeld.engine.serving.text.dialects import END_PARAM, GEMMA_QUOTE, SIGNS
+
+if TYPE_CHECKING:
+    from llguidance import LLMatcher, LLTokenizer
 
 CLOSERS: Final = (
     *sorted({(closer,) for _, dialect in SIGNS for closer in dialect.closers}),
@@ -27,24 +28,24 @@ NESTING_MAX: Final = 4096
 class Closer:
     """Holds the closing marks of all notations, in one vocabulary."""
 
-    def __init__(self, table: LLTokenizer, marks: Mapping[str, int]) -> None:
+    def __init__(self, table: "LLTokenizer", marks: Mapping[str, int]) -> None:
         def tokens(text: str) -> list[int]:
             return [marks[text]] if text in marks else table.tokenize_str(text)
 
         self._table, self._end, self._letter = table, table.eos_token, tokens("x")
         self._closers = [[one for text in row for one in tokens(text)] for row in CLOSERS]
 
-    def step(self, matcher: LLMatcher) -> list[int]:
+    def step(self, matcher: "LLMatcher") -> list[int]:
         """Return the tokens that close the innermost open value, or none if it has to go on."""
         return next(self._closing(matcher, []), (0, []))[1]
 
-    def way_out(self, matcher: LLMatcher, passage: list[int]) -> list[int]:
+    def way_out(self, matcher: "LLMatcher", passage: list[int]) -> list[int]:
         """Return the tokens that finish the current item of a loop over `passage`, and close the
         list, object or string that holds the loop. Returns none if nothing closes it."""
         return min(self._exits(matcher.deep_copy(), passage), default=((), []))[1]
 
     def _exits(
-        self, matcher: LLMatcher, passage: list[int]
+        self, matcher: "LLMatcher", passage: list[int]
     ) -> Iterator[tuple[tuple[int, ...], list[int]]]:
         """Yield each way out with a key. The smallest is outermost, and cuts no word or number."""
         depth = 0
@@ -58,7 +59,7 @@ class Closer:
             if not matcher.try_consume_tokens([token]):
                 return
 
-    def _closing(self, matcher: LLMatcher, lead: list[int]) -> Iterator[tuple[int, list[int]]]:
+    def _closing(self, matcher: "LLMatcher", lead: list[int]) -> Iterator[tuple[int, list[int]]]:
         """Yield the closers that may follow `lead` and are no text there, each with its rank."""
 
         def allows(tokens: list[int]) -> bool:

@@ -1,15 +1,14 @@
 """Keeps an answer within its grammar: forbids every token that leads out of it.
 
 llguidance computes the mask in some ten microseconds a token. Its own table of a vocabulary takes
-seconds to make and 40 MB or more, so it is made when the first answer needs it.
+seconds to make and 40 MB or more, so it is made when the first answer needs it. The library itself
+takes 5 MB, so all modules import it only where they call it.
 """
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
-from llguidance import LLMatcher, LLParserLimits, LLTokenizer, regex_to_lark
-from llguidance.gbnf_to_lark import any_to_lark
 from numpy.typing import NDArray
 from tokenizers import Tokenizer
 
@@ -25,9 +24,11 @@ WORD: Final = 32
 _BITS: Final = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1, bitorder="little")
 BIASES: Final = np.where(_BITS == 1, np.float32(0), np.float32(-np.inf))
 """Maps each byte of the mask to what is added to eight logits: 0, or minus infinity."""
-LIMITS: Final = LLParserLimits(
-    max_items_in_row=20_000, step_max_items=500_000, step_lexer_fuel=2_000_000
-)
+LIMITS: Final[dict[str, Any]] = {
+    "max_items_in_row": 20_000,
+    "step_max_items": 500_000,
+    "step_lexer_fuel": 2_000_000,
+}
 """These are ten times the default, because the start of a call is matched against all tools."""
 SLICED_VOCAB_MAX: Final = 200_000
 """llguidance's slices save a few milliseconds a token in strings of bounded length, and nothing in
@@ -40,6 +41,9 @@ LOOPS_MAX: Final = 4
 
 def in_lark(form: OutputFormat) -> OutputFormat:
     """Convert a regex or a grammar of llama.cpp to Lark. Raises BadRequest."""
+    from llguidance import regex_to_lark
+    from llguidance.gbnf_to_lark import any_to_lark
+
     try:
         text = (
             f"start: /{regex_to_lark(form.value)}/"
@@ -61,6 +65,8 @@ class Masking:
 
     def __init__(self, tokenizer: Tokenizer, vocab: int, ends: Sequence[int]) -> None:
         """Raises BadRequest for a tokenizer that llguidance does not support."""
+        from llguidance import LLTokenizer
+
         slices: list[str] | None = [] if vocab > SLICED_VOCAB_MAX else None
         try:
             self.table = LLTokenizer(tokenizer.to_str(), vocab, list(ends), slices)
@@ -87,11 +93,14 @@ class Mask:
     def __init__(self, masking: Masking, grammar: str, param: str, closes: bool = False) -> None:
         """`param` is the field that the grammar is from. A mask that `closes` leads its answer out
         of loops. Raises BadRequest."""
+        from llguidance import LLMatcher, LLParserLimits
+
         self._masking, self._param, self._closes = masking, param, closes
         self._loops = 0
         self._closing: list[int] = []
         """These tokens come next, whatever the model wants."""
-        self._matcher = LLMatcher(masking.table, grammar, log_level=0, limits=LIMITS)
+        limits = LLParserLimits(**LIMITS)
+        self._matcher = LLMatcher(masking.table, grammar, log_level=0, limits=limits)
         self._check()
         self._bits = np.zeros(-(-masking.table.vocab_size // WORD), np.int32)
 

@@ -7,7 +7,6 @@ from itertools import islice
 from typing import Any, Final
 from urllib.parse import unquote
 
-from llguidance import LLMatcher
 from msgspec.structs import replace
 
 from coeld.errors import BadRequest
@@ -31,8 +30,6 @@ UNQUOTED: Final = str.maketrans("", "", '"\\')
 INLINED_FACTOR: Final = 8
 """A schema may grow by this factor when its references are replaced by their targets."""
 CACHED_CHARS_MAX: Final = 2048
-_validate_cached: Final = lru_cache(maxsize=1024)(LLMatcher.validate_grammar)
-"""Clients send the same tools with every request."""
 
 
 def mapped(schema: Any, change: Callable[[Schema, str], Schema], path: str = "#") -> Any:
@@ -80,8 +77,18 @@ def problem(schema: Schema, strict: bool = False) -> str:
     """Return why llguidance rejects a schema, or an empty text if it does not."""
     grammar = {"json_schema": schema | {"x-guidance": {"lenient": not strict}}}
     source = json.dumps({"grammars": [grammar]})
-    validate = _validate_cached if len(source) <= CACHED_CHARS_MAX else LLMatcher.validate_grammar
+    validate = _validate_cached if len(source) <= CACHED_CHARS_MAX else validate_grammar
     return cause_of(validate(source))
+
+
+def validate_grammar(source: str) -> str:
+    from llguidance import LLMatcher
+
+    return LLMatcher.validate_grammar(source)
+
+
+_validate_cached: Final = lru_cache(maxsize=1024)(validate_grammar)
+"""Clients send the same tools with every request."""
 
 
 def cause_of(error: str) -> str:

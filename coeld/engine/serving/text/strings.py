@@ -9,8 +9,6 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Final
 
-from llguidance import LLMatcher, regex_to_lark
-
 from coeld.engine.serving.text.schemas import COMBINATORS, Schema
 
 ANY: Final = "/(?s:.*)/"
@@ -87,12 +85,16 @@ def length_of(schema: Schema) -> str:
 
 
 def _regex(pattern: str) -> str:
+    from llguidance import regex_to_lark
+
     return f"/({regex_to_lark(pattern, 'dw')})/"
 
 
 @lru_cache(maxsize=256)
 def _searching(pattern: str) -> str | None:
     """Match the texts in which `pattern` is found, as JSON Schema defines it."""
+    from llguidance import LLMatcher
+
     lexeme = either(
         f"{'' if '^' in atoms else ANY} {_regex(''.join(atoms))} {'' if '$' in atoms else ANY}"
         for atoms in _branches(pattern)
