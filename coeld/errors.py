@@ -20,8 +20,16 @@ class StartError(CoeldError):
     """The daemon cannot start on this machine as configured."""
 
 
+class WorkerError(CoeldError):
+    """A worker process has crashed or hung, or cannot be started."""
+
+
 class GpuError(CoeldError):
     """The GPU cannot be used, or has failed. The CPU computes instead."""
+
+
+class OnnxRuntimeError(CoeldError):
+    """ONNX Runtime cannot be loaded, or cannot open or run a model."""
 
 
 class WrongResult(CoeldError):

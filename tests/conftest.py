@@ -10,7 +10,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from coeld.engine.model.threads import pooled_options
+from coeld.engine.worker.thread_pool import start_pool
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store, default_store
 from lab import SWARM
@@ -102,7 +102,7 @@ def loop_guard(request: pytest.FixtureRequest, tmp_path_factory) -> Iterator[Non
 @pytest.fixture(scope="session", autouse=True)
 def one_thread_pool() -> None:
     """ONNX Runtime wants to know before its first session in this process."""
-    pooled_options()
+    start_pool(1)
 
 
 @pytest.fixture(scope="session")

@@ -81,7 +81,8 @@ IMPURE_MODULES = {
 }  # fmt: skip
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__", "breakpoint"}
 HEAVY = ("numpy", "onnxruntime", "onnx", "gguf", "tokenizers", "huggingface_hub")
-ENGINE = "coeld.engine.process"
+ENGINE = "coeld.engine.__main__"
+NOT_IN_ENGINE = ("onnxruntime", "PIL", "asyncio", "cryptography", "llguidance")
 FOR_IMPORTS = ("onnx", "ml_dtypes", "gguf", "huggingface_hub", "torch", "transformers", "pandas")
 AGENT_SIDE = (
     "coeld.agent.process",
@@ -282,10 +283,12 @@ def test_tests_and_benchmarks_share_only_the_lab(folder: str, forbidden: set[str
     ])  # fmt: skip
 
 
-@pytest.mark.parametrize(("modules", "heavy"), [(AGENT_SIDE, HEAVY), ((ENGINE,), FOR_IMPORTS)])
+@pytest.mark.parametrize(
+    ("modules", "heavy"), [(AGENT_SIDE, HEAVY), ((ENGINE,), FOR_IMPORTS + NOT_IN_ENGINE)]
+)
 def test_what_runs_all_day_stays_small(modules: Sequence[str], heavy: Sequence[str]) -> None:
-    """The agent imports no numerics, transitively, and the engine nothing that only imports of
-    models need."""
+    """The agent imports no numerics, transitively, and the engine nothing that only its workers,
+    imports of models or some requests need."""
     code = f"import {', '.join(modules)}, sys; print(*[m for m in {heavy!r} if m in sys.modules])"
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True
@@ -332,7 +335,6 @@ def test_each_layer_imports_only_those_below_it(package: str) -> None:
     layers = LAYERS[package]
     allowed = {layer: layers[: at + 1] for at, layer in enumerate(layers)}
     if package == "engine":
-        allowed = {layer: (*below, "worker") for layer, below in allowed.items()}
         allowed["worker"] = "model", "worker"
     files = [*(PACKAGE / package).rglob("*.py")]
     tops = {

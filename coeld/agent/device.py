@@ -42,7 +42,7 @@ class LocalDevice:
         """Counts the messages that found the node's inbox full."""
 
     def resources(self, engine: EngineClient) -> ResourcesSampled:
-        sample = self.sensors.sample(engine.speeds, engine.pid, engine.gpu_shared_bytes)
+        sample = self.sensors.sample(engine.speeds, engine.pid, engine.worker_bytes)
         away = self.pause.is_active or self.stop.is_set() or self.restart.is_set()
         return ResourcesSampled(replace(sample, sparing=sample.sparing or away))
 

@@ -12,8 +12,8 @@ from typing import Final
 
 import coeld
 from coeld.diagnosis.checks import machine
-from coeld.host.child import without_secrets
 from coeld.host.gpu import install_command
+from coeld.host.processes import without_secrets
 from coeld.host.sensors import Sensors
 from coeld.host.small_files import text
 from coeld.settings.config import Config

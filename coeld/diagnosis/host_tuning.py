@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from coeld.host.adapters import RX_USECS_UNITS, Adapter
-from coeld.host.child import without_secrets
 from coeld.host.cpu.topology import CPU, offline_cpus
+from coeld.host.processes import without_secrets
 from coeld.host.retransmission import can_resend_early
 from coeld.host.small_files import ROOT, matching, number, text
 from coeld.wire.status import Check, DaemonStatus

@@ -13,6 +13,7 @@ from coeld.engine.process import Engine
 from coeld.engine.serving.agent_link import AgentLink
 from coeld.engine.serving.bench.threads import choose_threads
 from coeld.engine.serving.vision.images import Images
+from coeld.errors import WorkerError
 from coeld.host.heap import keep_freed_buffers, use_one_heap
 from coeld.host.logs import configure_logging
 from coeld.wire.ipc.events import StartFailed
@@ -41,9 +42,14 @@ def main() -> int:
         )
         link.send(StartFailed(message))
         return 1
-    engine.run()
+    try:
+        engine.run()
+    except WorkerError as exc:
+        advice = "See whether `dmesg` shows a lack of memory."
+        link.send(StartFailed(f"The engine cannot measure its kernels: {exc}. {advice}"))
+        return 1
     sys.stderr.flush()
-    os._exit(0)  # threads may be inside ONNX Runtime, which must not be taken apart around them
+    os._exit(0)  # threads may be inside the kernels, which must not be taken apart around them
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from coeld.engine.model.activity import Activity
 from coeld.engine.model.kv_cache import disk_cache
 from coeld.engine.model.progress import PROGRESS, WatchedStore
 from coeld.engine.model.threads import use_threads
+from coeld.engine.model.worker_client import end_idle_workers, worker_bytes
 from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.transport.paths import Paths
 from coeld.engine.parallel.transport.server import PeerServer
@@ -28,7 +29,7 @@ from coeld.engine.serving.agent_link import AgentLink
 from coeld.engine.serving.bench.calibrate import KernelCalibration
 from coeld.engine.serving.open_model import OpenModel
 from coeld.engine.serving.slot import EngineSlot, SlotServices
-from coeld.engine.serving.text_encoders import EmbeddingWorker
+from coeld.engine.serving.text_encoders import TextEncoders
 from coeld.host.heap import give_memory_back, resident_bytes
 from coeld.ids import NodeId
 from coeld.wire.demand import SLOTS_MAX
@@ -74,7 +75,7 @@ class Engine:
         self._server = PeerServer(options.host, options.port, self._trust)
         self._slots: list[EngineSlot] = []
         self._activity = Activity()
-        self._embeddings = EmbeddingWorker(self._store, link.send, self._activity)
+        self._embeddings = TextEncoders(self._store, link.send, self._activity)
         self._threads: list[threading.Thread] = []
         self._changed = threading.Event()
         """This is set when the latest open or close is done. They run one at a time, so that
@@ -88,7 +89,7 @@ class Engine:
         self._server.on_key_change = self._flush_caches
 
     def run(self) -> None:
-        """Serve the agent until it goes away."""
+        """Serve the agent until it goes away. Raises WorkerError if the kernels cannot be timed."""
         options, send = self._options, self._link.send
         use_threads(options.threads)
         calibration = KernelCalibration(
@@ -134,9 +135,8 @@ class Engine:
         match command:
             case Ping():
                 work_factor, steps = self._services.calibration.work_speed.factor, PROGRESS.report()
-                self._link.send(
-                    Pong(self._options.threads, work_factor, steps, PROGRESS.read_bytes)
-                )
+                sizes = PROGRESS.read_bytes, worker_bytes()
+                self._link.send(Pong(self._options.threads, work_factor, steps, *sizes))
             case SetHealth(finding):
                 self._health.merge(finding)
                 for model in self._models() if self._health.is_return(finding) else ():
@@ -203,6 +203,7 @@ class Engine:
         ) != self._lacks_kv_memory:
             self._lacks_kv_memory = lacks_kv_memory
             self._link.send(KvMemoryChanged(lacks_kv_memory))
+        end_idle_workers()
         passes = self._passes()
         self._services.calibration.remeasure_if_due(
             lambda: self._busy() or self._passes() != passes
@@ -219,6 +220,7 @@ class Engine:
         idle_times_s = [each.runner.idle_s for each in models]
         stats = EngineStats(
             rss_bytes=resident_bytes(),
+            worker_bytes=worker_bytes(),
             weights_bytes=sum(each.weights_bytes for each in models),
             mapped_bytes=sum(each.mapped_bytes for each in models),
             kv_bytes=sum(each.kv.bytes for each in models) - guest_bytes,

@@ -9,16 +9,18 @@ import asyncio
 import contextlib
 import os
 import socket
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
+
+from coeld.errors import FrameError
+from coeld.host.json_lines import LINE_BYTES_MAX, decode_line
+from coeld.host.processes import environment
 
 NICENESS: Final = 5
 """This is added to the parent's niceness."""
 END_S: Final = 1.5
 """A child has this long to exit after its socket closes, and then gets SIGKILL."""
-SECRET_VARIABLES: Final = ("COELD_SWARM_TOKEN", "COELD_SWARM_BROKERS")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,16 +47,15 @@ class Child:
             self.process.kill()
 
 
-def without_secrets() -> dict[str, str]:
-    """Returns this process's environment without the settings that may hold a secret."""
-    return {name: value for name, value in os.environ.items() if name not in SECRET_VARIABLES}
-
-
-def environment() -> dict[str, str]:
-    """Returns the environment for a Python child, without secrets. The child finds its modules
-    where this process did, not in the working directory, which may be a checkout whose kernels are
-    not built."""
-    return without_secrets() | {"PYTHONSAFEPATH": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
+async def read_message(reader: asyncio.StreamReader) -> dict[str, Any] | None:
+    """Return a child's next message, or None when it has gone. Raises FrameError."""
+    try:
+        line = await reader.readline()
+    except ConnectionError:
+        return None
+    except ValueError as exc:
+        raise FrameError(f"a line longer than {LINE_BYTES_MAX} bytes") from exc
+    return decode_line(line) if line.endswith(b"\n") else None
 
 
 async def start(command: Callable[[int], list[str]], line_bytes_max: int) -> Child:

@@ -4,7 +4,6 @@ The standard library does the encoding, because msgspec refuses the lone surroga
 and clients' texts may hold.
 """
 
-import asyncio
 import json
 import socket
 import threading
@@ -31,17 +30,6 @@ def decode_line(line: bytes) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise FrameError(f"not an object: {line[:80]!r}")
     return value
-
-
-async def read_message(reader: asyncio.StreamReader) -> dict[str, Any] | None:
-    """Return a child's next message, or None when it has gone. Raises FrameError."""
-    try:
-        line = await reader.readline()
-    except ConnectionError:
-        return None
-    except ValueError as exc:
-        raise FrameError(f"a line longer than {LINE_BYTES_MAX} bytes") from exc
-    return decode_line(line) if line.endswith(b"\n") else None
 
 
 class LineSocket:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from coeld.errors import StartError
-from coeld.host.child import without_secrets
+from coeld.host.processes import without_secrets
 from coeld.store.store import SERVICE_STATE
 
 USER: Final = "coeld"

@@ -159,14 +159,14 @@ class Sensors:
             self._disk_free_bytes = free_bytes(self._store_dir)
 
     def sample(
-        self, speeds: Speeds = UNKNOWN, engine_pid: int | None = None, gpu_bytes: int = 0
+        self, speeds: Speeds = UNKNOWN, engine_pid: int | None = None, worker_bytes: int = 0
     ) -> Resources:
         """Takes one measurement. The memory of `engine_pid` counts as available to coeld, and so do
-        the `gpu_bytes` that a GPU has borrowed from it."""
+        the `worker_bytes` of its workers."""
         memory = read_memory(self._root)
         heat = self._heat.read()
         battery = read_battery(self._root)
-        held = gpu_bytes + (anonymous_bytes(engine_pid, self._root) if engine_pid else 0)
+        held = worker_bytes + (anonymous_bytes(engine_pid, self._root) if engine_pid else 0)
         self._room_bytes += SMOOTHING * (memory.available_bytes + held - self._room_bytes)
         self._load_percent += SMOOTHING * (psutil.cpu_percent() - self._load_percent)
         self._sparing = spares(battery, self._battery_least_percent, self._sparing)

@@ -36,7 +36,7 @@ class DeviceMemory(NamedTuple):
     weights: int
     """This includes replicas."""
     buffers: int
-    """This includes the engine itself, and what the KV cache's limit leaves free during a
+    """This includes the engine and its worker, and what the KV cache's limit leaves free during a
     prefill."""
     tokenizer: int
     """This is its peak, for which cached prefixes are evicted. It is 0 unless the device is

@@ -30,8 +30,10 @@ SCORE_PERCENT: Final = {16: 270, 8: 92}
 These are estimates for a Cortex-A76 (benchmarks/README.md)."""
 STATES_PER_REQUEST: Final = 2
 """Recurrent layers keep the live state and its latest checkpoint."""
-ENGINE_BYTES: Final = 100_000_000
-"""Python, ONNX Runtime and the graphs take this much."""
+ENGINE_BYTES: Final = 60_000_000
+"""Python, its libraries and the graphs take this much."""
+WORKER_BYTES: Final = 40_000_000
+"""A worker process takes this much besides its encoder. Every device runs one at times."""
 TOKENIZER_BYTES: Final = 900
 TOKENIZER_PEAK_BYTES: Final = 2200
 """The tokenizer takes these for each token of the vocabulary, with grammar masks (measured with
@@ -347,10 +349,10 @@ class ModelDemand:
         return max(CHUNK_TOKENS, EXPERT_ROWS * self.experts // self.used)
 
     def overhead_bytes(self, asked: bool = False) -> int:
-        """Return what an engine takes beside weights and KV cache; if it is asked, with the
-        tokenizer."""
+        """Return what an engine and its worker take beside weights and KV cache; if it is asked,
+        with the tokenizer."""
         tokenizer_bytes = TOKENIZER_BYTES * self.vocab if asked else 0
-        return ENGINE_BYTES + buffer_bytes(self) + tokenizer_bytes
+        return ENGINE_BYTES + WORKER_BYTES + buffer_bytes(self) + tokenizer_bytes
 
     def carrying(self) -> "ModelDemand":
         """Add `carried_bytes` to lots that are bare experts so far."""

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from coeld.errors import BadRequest, Unavailable
-from coeld.host.tcp import open_stream
+from coeld.host.async_tcp import open_stream
 from coeld.trust import JOIN
 from coeld.trust.swarm_key import SwarmKey
 

@@ -52,7 +52,7 @@ def add_measuring_options(parser: argparse.ArgumentParser) -> None:
 
 def threads_of(args: argparse.Namespace) -> int:
     """Returns `--threads`, or what `engine.threads = 0` chooses. Raises StartError."""
-    from coeld.engine.serving.bench.threads import choose_threads  # imports ONNX Runtime
+    from coeld.engine.serving.bench.threads import choose_threads  # imports numpy
 
     return choose_threads(places(Config()).state_dir, threads=args.threads or 0)
 

@@ -20,8 +20,8 @@ from msgspec import json, structs
 
 from coeld.diagnosis.verdict import present
 from coeld.errors import CoeldError, ConfigError
-from coeld.host.child import without_secrets
 from coeld.host.daemon_client import get_status
+from coeld.host.processes import without_secrets
 from coeld.settings.config import Config, load
 from coeld.settings.network import broker_at
 from coeld.settings.toml_text import without_password

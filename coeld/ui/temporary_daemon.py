@@ -22,8 +22,8 @@ import msgspec
 from msgspec.structs import replace
 
 from coeld.errors import CoeldError, StartError
-from coeld.host.child import environment
 from coeld.host.places import places
+from coeld.host.processes import environment
 from coeld.settings.api import ApiSettings
 from coeld.settings.config import Config
 from coeld.settings.network import NetworkSettings, SwarmSettings

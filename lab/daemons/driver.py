@@ -34,12 +34,10 @@ MEASURE = """
 import sys
 from pathlib import Path
 from coeld.engine.serving.bench.calibrate import conditions, measure
-from coeld.engine.model.threads import use_threads
 from coeld.host.small_files import write_cached
 threads = int(sys.argv[2])
-use_threads(threads)
 depends_on = conditions(threads, backend=sys.argv[3])
-kernels = measure(depends_on["clock_mhz"], backend=sys.argv[3])
+kernels, _cpu_share = measure(depends_on)
 write_cached(Path(sys.argv[1]), depends_on, kernels.to_json())
 """
 ORGANISE_S_MAX = 120.0

@@ -14,11 +14,12 @@ import pytest
 from coeld.engine.model.batch import Pruning, RowCount
 from coeld.engine.model.experts import LotsDamaged
 from coeld.engine.model.graphs import some_experts
-from coeld.engine.model.native.sessions import CpuSession, OnnxRuntimeError
+from coeld.engine.model.native.sessions import CpuSession
 from coeld.engine.model.ort import cpu
 from coeld.engine.model.weights import Weights
 from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.open_model import OpenModel
+from coeld.errors import OnnxRuntimeError
 from coeld.ids import Lot
 from coeld.importing.importer import Precision
 from coeld.store import slices

@@ -12,10 +12,9 @@ from coeld.engine.serving.bench.measure import TokenCollector, finish
 from coeld.engine.serving.open_model import OpenModel
 from coeld.engine.serving.text.prompts import prompt_for
 from coeld.engine.serving.text.tokenizer import Context
-from coeld.engine.serving.vision.clips import Clip
+from coeld.engine.serving.vision.clips import Clip, clip_inputs
 from coeld.engine.serving.vision.encoder import VisionEncoder
 from coeld.engine.serving.vision.images import ImageFile
-from coeld.engine.worker.clip_graph import clip_inputs
 from coeld.engine.worker.encoder import open_graph
 from coeld.importing.encoders.vision_import import VisionImport
 from coeld.importing.families import blueprint
@@ -118,7 +117,7 @@ def test_a_clip_gives_the_embeddings_of_the_stored_graph(folders, tmp_path, fami
         vision = VisionImport(source, shape, tokenizer, False).run(store, quiet)
     encoder, stored = VisionEncoder(store), open_graph(store.blob_path(vision.graph), prepack=False)
     encoder.make_room = lambda: reserved.append(encoder.bytes)
-    pixels = ImageFile(IMAGES[0], vision, 10**6).tile(0)
+    pixels = ImageFile(IMAGES[0], vision, 10**6, encoder.worker).tile(0)
     one, two = (Clip.of(each, vision.tower.step) for each in (pixels, ~pixels))
     first, second = (
         stored.run(None, {name: inputs[name] for name in ("patches", "positions")})[0]
@@ -138,10 +137,11 @@ def test_a_clip_gives_the_embeddings_of_the_stored_graph(folders, tmp_path, fami
 def test_int8_embeddings_are_close_to_those_in_float32(folders, tmp_path, family) -> None:
     source, store, found = HfFolder(folders(family)), Store(tmp_path), []
     shape, tokenizer = blueprint(source).shape, source.text("tokenizer.json")
+    encoder = VisionEncoder(store)
     for quantized in (False, True):
         with store.lock():
             vision = VisionImport(source, shape, tokenizer, quantized).run(store, quiet)
-        clip = Clip.of(ImageFile(IMAGES[0], vision, 10**6).tile(0), vision.tower.step)
-        found.append(VisionEncoder(store).encode(vision, clip))
+        pixels = ImageFile(IMAGES[0], vision, 10**6, encoder.worker).tile(0)
+        found.append(encoder.encode(vision, Clip.of(pixels, vision.tower.step)))
     print(error := np.linalg.norm(found[1] - found[0]) / np.linalg.norm(found[0]))
     assert error < 0.04

@@ -17,8 +17,8 @@ import msgspec
 from coeld.agent.catalogue.models import Models
 from coeld.agent.support.tasks import run_until
 from coeld.errors import BadRequest, CoeldError, Overloaded, Unavailable, UnknownModel
-from coeld.host.child import start
-from coeld.host.json_lines import LINE_BYTES_MAX, encode_line, read_message
+from coeld.host.child import read_message, start
+from coeld.host.json_lines import LINE_BYTES_MAX, encode_line
 from coeld.importing.sources.catalogue import catalogue
 from coeld.importing.sources.names import installed_name
 from coeld.store.staging import remove_unfinished, unfinished

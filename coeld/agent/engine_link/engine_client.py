@@ -22,8 +22,8 @@ from coeld.agent.engine_link.embedding_client import EmbeddingClient
 from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.support.tasks import aligned_delay_s, wait_at_most
 from coeld.errors import EngineGone, EngineHung, FrameError, StartError
-from coeld.host.child import Child, start
-from coeld.host.json_lines import LINE_BYTES_MAX, encode_line, read_message
+from coeld.host.child import Child, read_message, start
+from coeld.host.json_lines import LINE_BYTES_MAX, encode_line
 from coeld.host.sensors import UNKNOWN, Speeds
 from coeld.ids import NodeId
 from coeld.store.store import Store
@@ -129,9 +129,12 @@ class EngineClient:
         )
 
     @property
-    def gpu_shared_bytes(self) -> int:
-        """Count the CPU's memory that holds a GPU's copies of weights, which can be freed."""
-        return sum(slot.gpu.resident_bytes for slot in self.slots if not slot.gpu.dedicated_bytes)
+    def worker_bytes(self) -> int:
+        """Count the memory of the engine's workers, with a GPU's weights in the CPU's memory."""
+        gpus = (slot.gpu for slot in self.slots if not slot.gpu.dedicated_bytes)
+        return sum(gpu.resident_bytes for gpu in gpus) + (
+            self._pong.worker_bytes if self.pid else 0
+        )
 
     @property
     def pid(self) -> int | None:

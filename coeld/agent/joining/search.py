@@ -18,7 +18,8 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from coeld.agent.bus.discovery import addresses_of, announcement, opened
 from coeld.errors import BadRequest, ConfigError, Unavailable
 from coeld.host.address import local_addresses, parse_ip, resolve, source_for
-from coeld.host.tcp import Address, open_stream
+from coeld.host.async_tcp import open_stream
+from coeld.host.tcp import Address
 from coeld.settings.network import joined_address, split_address
 from coeld.trust.handshake import WrongDevice
 from coeld.trust.invitation import accept, number_of, read_code

@@ -28,7 +28,8 @@ from coeld.agent.support.http_client import HttpPeer
 from coeld.agent.support.tasks import aligned_delay_s, wait_at_most
 from coeld.errors import FetchFailed
 from coeld.host.address import parse_ip, resolve
-from coeld.host.tcp import Address, connect
+from coeld.host.async_tcp import connect
+from coeld.host.tcp import Address
 from coeld.ids import NodeId
 from coeld.swarm.update.key_changes import after_message, first_key, message_for
 from coeld.swarm.update.replication import merged

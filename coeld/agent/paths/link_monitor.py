@@ -14,7 +14,8 @@ from typing import Final
 from coeld.agent.paths import probes
 from coeld.agent.paths.links import SETTLED_S, UNSETTLED_S, LinkMeter
 from coeld.agent.support.tasks import EARLY_S, wait_at_most
-from coeld.host.tcp import Address, connect, tcp_info
+from coeld.host.async_tcp import connect
+from coeld.host.tcp import Address, tcp_info
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import from_bytes
 from coeld.wire.records import LINKS_MAX, DeviceRecord, MeasuredLink

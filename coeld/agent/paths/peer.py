@@ -22,7 +22,8 @@ from coeld.agent.paths.choice import Path, choose, contenders, patience_s
 from coeld.agent.paths.greetings import Greeting
 from coeld.agent.support.tasks import wait_at_most
 from coeld.host.address import AdapterKind, parse_ip, resolve
-from coeld.host.tcp import Address, connect, tcp_info
+from coeld.host.async_tcp import connect
+from coeld.host.tcp import Address, tcp_info
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
 from coeld.wire.records import ADDRESSES_MAX

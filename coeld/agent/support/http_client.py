@@ -18,8 +18,9 @@ from typing import Final, cast
 import h11
 
 from coeld.errors import FetchFailed
+from coeld.host.async_tcp import connect
 from coeld.host.retransmission import LOSSES, tune
-from coeld.host.tcp import Address, connect
+from coeld.host.tcp import Address
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
 from coeld.wire.health import DISK_STALL_S

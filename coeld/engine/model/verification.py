@@ -9,9 +9,9 @@ import numpy as np
 from coeld.compression.rows import Rows
 from coeld.compression.weights import dequantize
 from coeld.engine.model.graphs import linear_graph, some_experts
-from coeld.engine.model.native.sessions import CpuSession
 from coeld.engine.model.requantize import requantize
 from coeld.engine.model.weights import Weights
+from coeld.engine.model.worker_messages import PackedArray, RunReference
 from coeld.store import tiles
 from coeld.store.manifest import Manifest
 from coeld.store.onnx_blobs import linear_blob
@@ -38,6 +38,8 @@ ROUNDING: Final = 0.03
 the other does not: each of two matrices adds about a hundredth."""
 
 Compute = Callable[[Rows], Rows]
+Reference = Callable[[RunReference], Rows]
+"""Runs a model in ONNX Runtime, outside this process."""
 
 
 class KernelCheck(NamedTuple):
@@ -45,13 +47,13 @@ class KernelCheck(NamedTuple):
 
     columns: int
     kernels: Compute
-    onnxruntime: Compute
+    onnxruntime: Callable[[Reference, Rows], Rows]
     numpy: Compute
 
-    def error(self, in_numpy: bool = False) -> float:
-        """Return the kernels' error. Raises OnnxRuntimeError, unless numpy is the reference."""
-        reference = self.numpy if in_numpy else self.onnxruntime
-        return relative_error(self.kernels, reference, self.columns)
+    def error(self, reference: Reference | None) -> float:
+        """Return the kernels' error against `reference`, or else numpy. Raises what that raises."""
+        expected = partial(self.onnxruntime, reference) if reference else self.numpy
+        return relative_error(self.kernels, expected, self.columns)
 
 
 Probe = Callable[[], KernelCheck]
@@ -126,11 +128,11 @@ def _matrix_check(stored: Weights, name: str, n: int, k: int) -> KernelCheck:
         values = dequantize(part["m.w"].reshape(rows, -1), part["m.s"], form.bits)
     else:
         part["m.w"] = values = w.reshape(n, k)[:rows].copy()
-    model = b"".join(linear_blob("m", part, form).pieces)
+    model, names = b"".join(linear_blob("m", part, form).pieces), ("m.in", "m.out")
     return KernelCheck(
         k,
         linear_graph(Weights.made(part), "m", rows, k).run,
-        lambda x: CpuSession(model, "m.in", "m.out").run(x, outputs)[:, :rows],
+        lambda ort, x: ort(RunReference(model, PackedArray.of(x), outputs, names))[:, :rows],
         lambda x: x @ values.T,
     )
 
@@ -140,7 +142,7 @@ def _expert_check(shape: Shape, store: Store, expert: Weights) -> KernelCheck:
     return KernelCheck(
         shape.hidden,
         lambda x: run(x, np.ones((len(x), 1), np.float32)),
-        lambda x: CpuSession(model, gated=True).run(x, shape.hidden),
+        lambda ort, x: ort(RunReference(model, PackedArray.of(x), shape.hidden, gated=True)),
         partial(_expert_in_numpy, shape, _mapped(store, expert.ref)),
     )
 

@@ -58,12 +58,11 @@ class WorkSpeed:
     def is_stale(self) -> bool:
         return self.factor < 1 and self._clock() >= self._sampled_s + STALE_S
 
-    def remeasure(self, measure: Callable[[], float | None]) -> None:
-        """Let an idle device correct a slowdown. `measure` returns its speed over the calibrated
-        one, or None if it was interrupted."""
-        began = self._runnable()
-        factor, self._sampled_s = measure(), self._clock()
-        if factor and self.factor < 1 and self._runnable().since(began).share >= UNCONTENDED_SHARE:
+    def correct(self, factor: float | None, cpu_share: float = 1.0) -> None:
+        """Let an idle device correct a slowdown. `factor` is its measured speed over the calibrated
+        one, or None if the measurement was interrupted."""
+        self._sampled_s = self._clock()
+        if factor and self.factor < 1 and cpu_share >= UNCONTENDED_SHARE:
             self._adopt(factor)
 
     def add(self, kind: Hashable, neurons: int, took_ns: int) -> None:

@@ -32,6 +32,7 @@ from coeld.sizing.facts import (
     ENGINE_BYTES,
     STATES_PER_REQUEST,
     TOKENIZER_PEAK_BYTES,
+    WORKER_BYTES,
     ModelDemand,
     buffer_bytes,
 )
@@ -135,7 +136,8 @@ def tokenizer_can_wait(manifest: Manifest, options: EngineOptions) -> bool:
     weights = min(
         options.budget_mb * 1_000_000 or default_budget_bytes(room), manifest.weights_bytes
     )
-    return room - weights >= ENGINE_BYTES + TOKENIZER_PEAK_BYTES * manifest.shape.vocab
+    peak = TOKENIZER_PEAK_BYTES * manifest.shape.vocab
+    return room - weights >= ENGINE_BYTES + WORKER_BYTES + peak
 
 
 def context_of(demand: ModelDemand, options: EngineOptions, layout: Layout | None) -> Context:

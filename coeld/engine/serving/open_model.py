@@ -143,12 +143,13 @@ class OpenModel:
             shutil.rmtree(folder, ignore_errors=True)
 
     def close(self) -> None:
-        """Fail all requests, and release the connections, the GPU and the offloader."""
+        """Fail all requests, and release the connections, the workers and the offloader."""
         self.scheduler.fail_all(NoModel(REPLACED))
         self.copier.close()
         self.fetcher.close()
         self.peers.close()
         self.gpu.close()
+        self.text.images.encoder.worker.end()
         self.offloader.close()
         if self.kv.copies.spill:
             self.kv.copies.spill.close()

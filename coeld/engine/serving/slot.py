@@ -356,7 +356,7 @@ class EngineSlot:
     def _verify(self, experts: ExpertSet) -> None:
         """Check the kernels, and change the back end if they have failed in any slot."""
         calibration = self._services.calibration
-        calibration.verify(experts, partial(pausing, self._send))
+        calibration.verify(experts)
         kernels = calibration.kernels
         if kernels.name != self._kernels_name and (model := self.model) is not None:
             model.runner.read_layers()

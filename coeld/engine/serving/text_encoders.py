@@ -1,22 +1,25 @@
-"""Runs embedding models and rerankers in a thread of their own, beside the chat models.
+"""Answers requests to embedding models and rerankers, which run in a worker process.
 
-A model is opened by its first request and stays until the agent closes it. Requests take turns, one
-text each, so a search is not held up by a document that is being indexed.
+A model is opened by its first request and stays until the agent closes it. The worker ends with the
+last model. Requests take turns, one text each, so a search is not held up by a document that is
+being indexed.
 """
 
+import math
 import queue
 from collections.abc import Generator
 from contextlib import suppress
+from types import NoneType
 
 from coeld.engine.model.activity import Activity
-from coeld.engine.model.progress import PROGRESS, pausing
+from coeld.engine.model.threads import thread_count
+from coeld.engine.model.worker_client import OnDemandWorker
+from coeld.engine.model.worker_messages import EncodedText, EncodeText, TextSetup, UseEncoders
 from coeld.engine.serving.loader import FAILURES
 from coeld.engine.serving.replies import Replies, Reply
-from coeld.engine.worker.encoder import Encoder
 from coeld.errors import NotCovered
-from coeld.host.heap import give_memory_back
 from coeld.host.memory import read_memory
-from coeld.store.encoders import Encoders
+from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.store import Store
 from coeld.wire.ipc.commands import RunEncoder
 from coeld.wire.ipc.events import SendEvent, Vector, VectorsDone
@@ -25,12 +28,18 @@ from coeld.wire.ipc.failure import Failure
 Steps = Generator[None, None, None]
 
 
-class EmbeddingWorker:
+class TextEncoders:
     """`run` it in a thread; it ends after `stop`."""
 
     def __init__(self, store: Store, send: SendEvent, activity: Activity) -> None:
-        self._store, self._send = store, send
-        self._open: dict[str, Encoder] = {}
+        self._store = store
+        self._worker = OnDemandWorker(
+            "worker for embeddings", lambda: TextSetup(str(store.root), thread_count()), math.inf
+        )
+        self._open: dict[str, EncoderManifest] = {}
+        self._in_use: list[EncoderManifest] = []
+        """A request keeps its model, also if that is closed or replaced meanwhile."""
+        self._in_worker: dict[str, EncoderManifest] = {}
         self._jobs: queue.Queue[Steps | None] = queue.Queue()
         self._replies = Replies(send, activity)
 
@@ -48,56 +57,86 @@ class EmbeddingWorker:
 
     def run(self) -> None:
         while (job := self._jobs.get()) is not None:
-            with suppress(StopIteration), PROGRESS.step(), PROGRESS.waiting():
+            with suppress(StopIteration):
                 next(job)
                 self._jobs.put(job)
+        self._worker.end()
 
     def _answer(self, command: RunEncoder, reply: Reply) -> Steps:
         try:
-            yield from self._embed(self._encoder(command.model), command, reply)
+            manifest = self._open[command.model] = self._admitted(command.model)
+            self._in_use.append(manifest)
+            try:
+                yield from self._embed(manifest, command, reply)
+            finally:
+                self._in_use.remove(manifest)
         except FAILURES as exc:
             reply.send(Failure.of(exc))
+        self._release()
 
-    def _embed(self, encoder: Encoder, command: RunEncoder, reply: Reply) -> Steps:
+    def _embed(self, manifest: EncoderManifest, command: RunEncoder, reply: Reply) -> Steps:
         counts: list[int] = []
         truncated: list[int] = []
+        key, options = manifest.hash, (command.truncate, command.query, command.tokens_max)
+        self._load(manifest)
         for index, text in enumerate(command.texts):
             if reply.cancelled.is_set():
                 return
-            if encoder.manifest.kind == "reranker":
-                param = f"documents[{index}]"
-                pair, cut = encoder.pair(command.query, text, command.truncate, param)
-                tokens, vector = pair.ids, [encoder.score(pair)]
-            else:
-                param = f"input[{index}]"
-                tokens, cut = encoder.tokens(text, command.truncate, param, command.tokens_max)
-                vector = encoder.embed(tokens)
-            reply.send(Vector(vector))
-            counts.append(len(tokens))
-            if cut:
+            self._load(manifest)  # another request may have ended the worker
+            encoded = self._worker.call(EncodeText(key, index, text, *options), EncodedText)
+            reply.send(Vector(encoded.vector))
+            counts.append(encoded.tokens)
+            if encoded.is_truncated:
                 truncated.append(index)
             yield
         reply.send(VectorsDone(counts, tuple(truncated)))
 
-    def _encoder(self, name: str) -> Encoder:
-        """Return the installed version, opened if necessary. Raises CoeldError."""
+    def _admitted(self, name: str) -> EncoderManifest:
+        """Return the installed version, once there is memory to open it. Raises CoeldError."""
         manifest = Encoders(self._store).manifest(name)
-        if name not in self._open or self._open[name].manifest != manifest:
-            self._open.pop(name, None)
-            if manifest.memory_bytes > read_memory().available_bytes:
-                self._open.clear()  # those in use stay until their requests end
-                give_memory_back()
-            if (missing := manifest.memory_bytes - read_memory().available_bytes) > 0:
-                raise NotCovered(
-                    f"No device that has {name} can open it: {missing} bytes of memory are "
-                    "missing. Install it on another device, or lower memory.budget_mb.",
-                    missing,
-                )
-            with pausing(self._send):
-                self._open[name] = Encoder(manifest, self._store)
-        return self._open[name]
+        if self._open.get(name) == manifest and manifest.hash in self._loaded():
+            return manifest
+        self._open.pop(name, None)
+        self._release()
+        if self._missing_bytes(manifest) > 0:
+            self._open.clear()
+            self._release()
+        if (missing := self._missing_bytes(manifest)) > 0:
+            raise NotCovered(
+                f"No device that has {name} can open it: {missing} bytes of memory are "
+                "missing. Install it on another device, or lower memory.budget_mb.",
+                missing,
+            )
+        return manifest
+
+    def _missing_bytes(self, manifest: EncoderManifest) -> int:
+        return manifest.memory_bytes + self._worker.start_bytes - read_memory().available_bytes
+
+    def _loaded(self) -> dict[str, EncoderManifest]:
+        """Return the models that the worker has, by their hashes."""
+        if self._worker.pid is None:
+            self._in_worker = {}
+        return self._in_worker
+
+    def _load(self, manifest: EncoderManifest) -> None:
+        if manifest.hash not in self._loaded():
+            self._use(self._in_worker | {manifest.hash: manifest})
+
+    def _release(self) -> None:
+        """Close the models in the worker that are neither open nor in use."""
+        wanted = {manifest.hash for manifest in (*self._open.values(), *self._in_use)}
+        kept = {key: manifest for key, manifest in self._loaded().items() if key in wanted}
+        if not kept:
+            self._worker.end()
+        elif kept != self._in_worker:
+            with suppress(*FAILURES):  # the worker has ended, and freed them all
+                self._use(kept)
+
+    def _use(self, manifests: dict[str, EncoderManifest]) -> None:
+        self._worker.call(UseEncoders([*manifests.values()]), NoneType)
+        self._in_worker = manifests
 
     def _close(self, name: str) -> Steps:
         self._open.pop(name, None)
-        give_memory_back()
+        self._release()
         yield

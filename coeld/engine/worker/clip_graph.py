@@ -10,9 +10,7 @@ layer, and a clip of one frame gives the same bits as the stored graph.
 from functools import partial
 
 import numpy as np
-from numpy.typing import NDArray
 
-from coeld.engine.serving.vision.clips import Clip
 from coeld.engine.worker.onnx_edits import EncodedNode, with_inputs, with_nodes_replaced
 from coeld.store import onnx_messages
 from coeld.store.onnx_messages import BOOL, FLOAT, INT64, OnnxNode, Value
@@ -29,25 +27,6 @@ def for_clips(tower: Tower, model: bytes) -> bytes:
     ]
     loop = partial(_by_frame, tower.hidden)
     return with_inputs(with_nodes_replaced(model, "MultiHeadAttention", loop), inputs)
-
-
-def clip_inputs(tower: Tower, clip: Clip) -> dict[str, NDArray[np.generic]]:
-    """Return the graph's inputs. Frames without new blocks are left out."""
-    merge, patch, area = tower.merge, tower.patch, tower.merge**2
-    patches = clip.blocks.reshape(-1, merge, patch, merge, 3 * patch).swapaxes(2, 3)
-    corners = merge * np.stack(np.divmod(clip.places, clip.frames.shape[2]), axis=1)
-    positions = corners[:, None] + np.indices((merge, merge)).reshape(2, area).T
-    borders = area * clip.borders
-    frames = np.flatnonzero(np.diff(borders))
-    seen = area * clip.frames[frames, ..., None] + np.arange(area)
-    return {
-        "patches": patches.reshape(-1, 3 * patch**2),
-        "positions": positions.reshape(-1, 2),
-        "frame_count": np.array(len(frames)),
-        "frame_starts": borders[frames, None],
-        "frame_stops": borders[frames + 1, None],
-        "frame_patches": seen.reshape(len(frames), -1),
-    }
 
 
 def _by_frame(hidden: int, attention: EncodedNode) -> bytes:

@@ -2,18 +2,19 @@
 
 import io
 import mmap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import product
 from typing import Final
 
 import numpy as np
+from numpy.typing import NDArray
 from PIL import ExifTags, Image, UnidentifiedImageError
 
+from coeld.engine.model.worker_messages import Size
 from coeld.errors import BadRequest
 from coeld.host.memory import read_memory
-
-Size = tuple[int, int]
-"""A size is a width and a height."""
+from coeld.store.vision import Tower
 
 PIXELS_MAX: Final = {"JPEG": 110_000_000, "PNG": 51_000_000, "GIF": 51_000_000, "WEBP": 17_000_000}
 """The limits follow from what each format's decoder holds per pixel. A progressive JPEG counts as a
@@ -63,6 +64,19 @@ def decode(data: bytes, wanted: Size) -> Image.Image:
     return rgb.transpose(TRANSPOSES[orientation]) if orientation in TRANSPOSES else rgb
 
 
+def cut(
+    tower: Tower, sizes: Sequence[Size], tile: Size, image: Image.Image
+) -> list[NDArray[np.uint8]]:
+    """Scale to each size in turn. Return the tiles, in the order of the prompt."""
+    resample = Image.Resampling.LANCZOS if tower.family == "idefics3" else Image.Resampling.BICUBIC
+    for size in sizes:
+        image = image.resize(size, resample)
+    pixels, (width, height) = np.asarray(image), tile
+    corners = product(range(0, image.height, height), range(0, image.width, width))
+    tiles = [pixels[top : top + height, left : left + width] for top, left in corners]
+    return [*tiles, np.asarray(image.resize(tile, resample))] if len(tiles) > 1 else tiles
+
+
 @contextmanager
 def _opened(data: bytes) -> Iterator[Image.Image]:
     try:
@@ -84,7 +98,7 @@ def _opened(data: bytes) -> Iterator[Image.Image]:
 
 def _require_memory(size_bytes: int) -> None:
     """Raises MemoryError before a decoder runs out of memory. libjpeg and libwebp would report that
-    as damage, and in a control group the kernel would kill the engine."""
+    as damage, and in a control group the kernel would kill the worker."""
     if size_bytes > read_memory().available_bytes:
         raise MemoryError
     try:

@@ -9,8 +9,8 @@ import onnxruntime as ort
 from onnxruntime.capi import onnxruntime_pybind11_state as state
 from tokenizers import Encoding, Tokenizer
 
-from coeld.engine.model.threads import pooled_options
 from coeld.engine.worker.integer_products import signed_weights_saturate, with_unsigned_weights
+from coeld.engine.worker.thread_pool import pooled_options
 from coeld.errors import BadRequest, ContextTooLong
 from coeld.host.heap import give_memory_back
 from coeld.store.encoders import EncoderManifest, Encoders
@@ -28,7 +28,7 @@ UNABLE: Final = state.Fail, state.InvalidGraph, state.NotImplemented, state.Runt
 def open_graph(
     path: Path, prepack: bool = True, arena: bool = False, rewrite: Callable[[bytes], bytes] = bytes
 ) -> ort.InferenceSession:
-    """Open a graph, after `use_threads`. Without `prepack`, weights are used where they are
+    """Open a graph, after `start_pool`. Without `prepack`, weights are used where they are
     mapped. `rewrite` may change the serialized graph."""
     options = pooled_options()
     options.log_severity_level = 3
@@ -47,7 +47,7 @@ class Encoder:
     """Memory is bounded by `manifest.memory_bytes` as long as one text is embedded at a time."""
 
     def __init__(self, manifest: EncoderManifest, store: Store) -> None:
-        """Call `use_threads` first. Raises ModelError."""
+        """Call `start_pool` first. Raises ModelError."""
         self.manifest, encoders = manifest, Encoders(store)
         encoders.verify(manifest)
         self._tokenizer = Tokenizer.from_file(str(encoders.path(manifest, manifest.tokenizer)))
@@ -73,7 +73,7 @@ class Encoder:
         return tokens, cut
 
     def embed(self, tokens: Sequence[int]) -> list[float]:
-        """Return the vector for the result of `tokens`. Other threads run meanwhile."""
+        """Return the vector for the result of `tokens`."""
         (vector,) = self._session.run(None, {"tokens": np.array(tokens, np.int64)})
         return [round(value, DIGITS) for value in vector.tolist()]
 
@@ -94,7 +94,7 @@ class Encoder:
         return self._tokenizer.post_process(first, second), cut
 
     def score(self, pair: Encoding) -> float:
-        """Return the logit of what `pair` returned. Other threads run meanwhile."""
+        """Return the logit of what `pair` returned."""
         inputs = {"tokens": pair.ids, "token_types": pair.type_ids}
         (logits,) = self._session.run(None, {k: np.array(v, np.int64) for k, v in inputs.items()})
         return float(logits[0])
@@ -116,8 +116,7 @@ class Encoder:
         """Encode the start of a text without special tokens, and return also whether there was
         more."""
         head = text[: self.manifest.tokens_max * CHARS_PER_TOKEN_MAX]
-        # Only the batch call releases the GIL.
-        (encoding,) = self._tokenizer.encode_batch([prompt + head], False, False)
+        encoding = self._tokenizer.encode(prompt + head, add_special_tokens=False)
         return encoding, len(head) < len(text)
 
     def _too_long(self, param: str, limit: int, more: str = "") -> ContextTooLong:

@@ -14,8 +14,8 @@ from typing import Final
 import numpy as np
 import onnxruntime as ort
 
-from coeld.engine.model.threads import pooled_options
 from coeld.engine.worker.onnx_edits import EncodedNode, with_nodes_replaced
+from coeld.engine.worker.thread_pool import pooled_options
 from coeld.store import onnx_messages
 from coeld.store.onnx_blobs import OPSETS
 from coeld.store.onnx_messages import INT8, INT32, UINT8, OnnxNode, Value
@@ -25,7 +25,7 @@ PROBE_SIZE: Final = 16
 
 @cache
 def signed_weights_saturate() -> bool:
-    """Try the largest product on this processor. Call it after `use_threads`."""
+    """Try the largest product on this processor. Call it after `start_pool`."""
     square = PROBE_SIZE, PROBE_SIZE
     node = OnnxNode("MatMulInteger", ["x", "weights"], ["sums"])
     inputs = [Value("x", UINT8, square), Value("weights", INT8, square)]

@@ -21,8 +21,9 @@ from numpy.typing import NDArray
 from coeld.engine.model.graphs import STEP, Graph, attention, linear_graph, part_row, some_experts
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.engine.model.native import read_memory, structs
-from coeld.engine.model.native.sessions import CpuSession, OnnxRuntimeError
+from coeld.engine.model.native.sessions import CpuSession
 from coeld.engine.model.weights import Weights
+from coeld.errors import OnnxRuntimeError
 from coeld.host.cgroups import cpu_cores
 from coeld.settings.engine import Backend
 from coeld.store.onnx_blobs import expert_blob
@@ -71,14 +72,9 @@ REST_S: Final = 0.01
 """Under a quota of less than a core, each cut first rests this long, so that the quota refills."""
 
 
-def measure(
-    clock_mhz: int = 0,
-    limit_s: float = LIMIT_S,
-    stop: Callable[[], bool] = lambda: False,
-    backend: Backend = "native",
-) -> Kernels | None:
+def measure(clock_mhz: int = 0, limit_s: float = LIMIT_S, backend: Backend = "native") -> Kernels:
     """Time experts and dense matrices with one row, then with many, and the rest while there is
-    time. Returns None if `stop`, which is called before each kernel, returns true."""
+    time."""
     made: dict[Kind, Callable[[int], Timing]] = {}
     if backend == "onnxruntime":
         with suppress(OnnxRuntimeError):  # then a model's experts stay native, too
@@ -93,8 +89,6 @@ def measure(
     for kind, rows in order:
         if found["experts"] and found["dense"] and time.monotonic() >= until:
             break
-        if stop():
-            return None
         if kind not in made:
             made[kind] = MAKERS[kind]()
         found[kind].append(made[kind](rows))

@@ -18,8 +18,8 @@ from typing import Final
 import coeld
 from coeld.errors import StartError
 from coeld.host import sandbox
-from coeld.host.child import without_secrets
 from coeld.host.places import SERVICE_SOCKET
+from coeld.host.processes import without_secrets
 from coeld.settings.config import SYSTEM_VARIABLES, Config, load_system
 from coeld.store.store import SERVICE_STATE, free_bytes
 from coeld.ui.service import gpu_packages, launcher

@@ -15,7 +15,7 @@ import coeld
 from coeld.agent.api.server.sockets import FIRST_INHERITED_FD
 from coeld.agent.process import up
 from coeld.errors import ConfigError
-from coeld.host.child import environment
+from coeld.host.processes import environment
 from coeld.settings.config import load
 
 UPGRADE_POLL_S: Final = 10.0

@@ -14,7 +14,7 @@ from coeld.planning.memory import DeviceMemory, cached_tokens, copied_tokens
 from coeld.planning.quants import NAMES
 from coeld.planning.shape import ShapeFile
 from coeld.planning.toml_file import shipped
-from coeld.sizing.facts import ModelDemand
+from coeld.sizing.facts import ENGINE_BYTES, WORKER_BYTES, ModelDemand
 from coeld.sizing.lot_sets import lot_runs
 from coeld.ui.commands.status import layers_owned, table_of
 from coeld.ui.render.plan_summary import Changes, Smaller, summary_lines
@@ -176,7 +176,9 @@ def _show_memory(console: Console, plan: Forecast) -> None:
     precision = ", in 8 bits" if plan.demand.kv_bits == 8 else ""
     peak_mb = plan.memories[plan.asker].tokenizer / 1e6
     console.print(
-        f"The asked device's buffers include {peak_mb:.0f} MB for the tokenizer's peak.\n"
+        f"Buffers include {ENGINE_BYTES / 1e6:.0f} MB for the engine, {WORKER_BYTES / 1e6:.0f} MB "
+        f"for its worker process, and on the asked device {peak_mb:.0f} MB for the tokenizer's "
+        "peak.\n"
         f"The KV cache holds {most:,} tokens of all requests together{precision}. By default "
         f"one request may have {plan.request_tokens:,} (engine.context_tokens)."
     )

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from coeld.errors import StartError
-from coeld.host.child import without_secrets
+from coeld.host.processes import without_secrets
 from coeld.ui.service.rebuild import PIP_INSTALL, PIP_VARIABLES
 
 PROVIDERS: Final = ("onnxruntime-ep-webgpu", "onnxruntime-gpu")

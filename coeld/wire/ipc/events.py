@@ -44,6 +44,8 @@ class Pong(_Event, frozen=True, tag="pong"):
     work_factor: float = 1.0
     steps: tuple[StepProgress, ...] = ()
     read_bytes: int = 0
+    worker_bytes: int = 0
+    """The engine's workers for images and texts have this much anonymous memory."""
 
 
 class Pausing(_Event, frozen=True, tag="pausing"):

@@ -78,6 +78,8 @@ class WaitStats(Struct, frozen=True, kw_only=True):
 class EngineStats(Struct, kw_only=True, tag_field="ev", tag="stats"):
     # Totals over all slots
     rss_bytes: int
+    worker_bytes: int = 0
+    """The workers for images and texts have this much anonymous memory besides."""
     weights_bytes: int
     mapped_bytes: int = 0
     kv_bytes: int

@@ -15,13 +15,9 @@ import numpy as np
 
 from coeld.compression.rows import Rows
 from coeld.engine.model.native import function
-from coeld.errors import CoeldError
+from coeld.errors import OnnxRuntimeError
 
 _starting: Final = threading.Lock()
-
-
-class OnnxRuntimeError(CoeldError):
-    """ONNX Runtime cannot be loaded, or cannot open or run a model."""
 
 
 class _Session(ctypes.Structure):
@@ -59,14 +55,18 @@ class CpuSession:
         return y
 
 
-@cache
-def _start() -> None:
+def library_path() -> Path:
+    """Return the C library in ONNX Runtime's package, whose name ends with its version."""
     spec = find_spec("onnxruntime")
     assert spec is not None
     folder = Path(spec.origin or "").with_name("capi")
-    path = max(folder.glob("libonnxruntime.so.*"), default=folder / "libonnxruntime.so")
+    return max(folder.glob("libonnxruntime.so.*"), default=folder / "libonnxruntime.so")
+
+
+@cache
+def _start() -> None:
     try:
-        get_api_base = ctypes.CDLL(str(path)).OrtGetApiBase
+        get_api_base = ctypes.CDLL(str(library_path())).OrtGetApiBase
     except OSError as exc:
         raise OnnxRuntimeError(f"its C library cannot be loaded: {exc}") from exc
     get_api_base.restype = ctypes.c_void_p

@@ -20,7 +20,7 @@ from coeld.engine.model.ort.executor import Executor
 from coeld.engine.model.ort.hooks import CALLBACK, GpuExperts, GpuLinear
 from coeld.engine.model.ort.providers import WEBGPU, gpu_providers
 from coeld.engine.model.ort.speeds import Curve, Kind
-from coeld.errors import GpuError
+from coeld.errors import CoeldError, GpuError
 from coeld.host.gpu import GpuSensor
 from coeld.host.memory import read_memory
 from coeld.sizing.context import CACHE_SHARE
@@ -103,7 +103,7 @@ class Accelerator:
         if self._lock.acquire(blocking=False):
             try:
                 self._maintain()
-            except GpuError as exc:
+            except CoeldError as exc:
                 self._fail(exc)
             finally:
                 self._lock.release()
@@ -119,7 +119,7 @@ class Accelerator:
             self._provider = provider
             try:
                 self._calibrate()
-            except GpuError as exc:
+            except CoeldError as exc:
                 reasons.append(f"{provider.name}: {exc}")
                 self._stop("unavailable", "; ".join(reasons))
                 self._status = replace(self._status, failures=0)
@@ -226,13 +226,13 @@ class Accelerator:
                 self._free_if_short()
                 if self.executor is not None:
                     compute(self.executor, job)
-            except GpuError as exc:
+            except CoeldError as exc:
                 self._fail(exc)
             except BaseException as exc:  # the worker may be a reply ahead, or lack weights
                 self._fail(GpuError(f"a run was interrupted by {exc!r}"))
                 raise
 
-    def _fail(self, error: GpuError) -> None:
+    def _fail(self, error: CoeldError) -> None:
         if self.executor is not None and self._status.state == "active":
             self._cap_bytes = self.executor.residency.bytes // 2 or self._cap_bytes
         self._retry_s = time.monotonic() + self._pause_s

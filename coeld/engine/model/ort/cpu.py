@@ -15,13 +15,14 @@ from typing import Final
 
 from coeld.engine.model.experts import ExpertSource
 from coeld.engine.model.graphs import part_graph
-from coeld.engine.model.native.sessions import CpuSession, OnnxRuntimeError
+from coeld.engine.model.native.sessions import CpuSession
 from coeld.engine.model.native.structs import format_address
 from coeld.engine.model.ort.calibration import ERROR_MAX
 from coeld.engine.model.ort.graphs import constant_expert
 from coeld.engine.model.ort.units import converted, part_unit, tiled_form
 from coeld.engine.model.verification import relative_error
 from coeld.engine.model.weights import Weights
+from coeld.errors import OnnxRuntimeError
 from coeld.store.manifest import Manifest
 from coeld.store.shape import BlobRef, Shape, expert_matrices, form_name, matrix_form, tensor_bytes
 

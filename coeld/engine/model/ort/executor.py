@@ -32,7 +32,7 @@ class Taken(NamedTuple):
 
 
 class Executor:
-    """Sends jobs to one worker, for one thread at a time. All methods raise GpuError, and then
+    """Sends jobs to one worker, for one thread at a time. All methods raise CoeldError, and then
     leave the job to the CPU."""
 
     def __init__(self, client: Client, activation: Activation, traffic: GpuTraffic) -> None:
@@ -78,7 +78,7 @@ class Executor:
 
     def drop_evicted(self) -> None:
         if ids := self.residency.take_dropped():
-            self.client.call(Drop(ids))
+            self.client.run(Drop(ids))
 
     def _usable(self, x: Rows, y: Rows) -> bool:
         """Some models' activations overflow float16. The CPU then computes that job."""
@@ -125,7 +125,7 @@ class Executor:
         operands = tuple(Operand(each.id, next(staged) if each.upload else ()) for each in taken)
         arrays = {name: client.put(values) for name, values in inputs.items()}
         output = client.allocate("float32", (len(inputs["x"]), program.matrices[-1].n))
-        reply = client.call(Run(program, operands, arrays, output, rows))
+        reply = client.run(Run(program, operands, arrays, output, rows))
         y = output.view(client.memory)
         self.traffic.runs += 1
         self.traffic.operators += reply.operators

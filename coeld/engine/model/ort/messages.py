@@ -1,7 +1,6 @@
-"""Defines the protocol between an engine and its GPU worker: one MessagePack message per packet.
+"""Defines the requests to the GPU's worker (coeld.engine.model.worker_messages).
 
-Arrays lie in memory that both processes map. The worker sends a `GpuReply` when it has started, and
-one for each `Run` or `Drop`.
+Arrays lie in memory that both processes map. The result of each request is a `GpuReply`.
 """
 
 import mmap
@@ -9,23 +8,24 @@ from math import prod
 from typing import Any, Final
 
 import numpy as np
-from msgspec import Struct
 from numpy.typing import NDArray
 
+from coeld.engine.model.ort.providers import Provider
+from coeld.engine.model.worker_messages import WorkerMessage
 from coeld.store.shape import Activation
 
 SHARED_BYTES: Final = 1 << 30
 """This is address space; only the pages that are used take memory."""
-MESSAGE_BYTES_MAX: Final = 1 << 17
 EXPERTS_PER_RUN_MAX: Final = 32
 POOLED_BYTES: Final = 4 << 20
 
 
-class GpuMessage(Struct, frozen=True, array_like=True, tag=True):
-    """Sets the encoding for all messages and their parts."""
+class GpuSetup(WorkerMessage, frozen=True):
+    provider: Provider
+    memory_fd: int
 
 
-class Array(GpuMessage, frozen=True):
+class Array(WorkerMessage, frozen=True):
     """Locates an array in the shared memory."""
 
     offset: int
@@ -36,7 +36,7 @@ class Array(GpuMessage, frozen=True):
         return np.ndarray(self.shape, self.dtype, memory, self.offset)
 
 
-class MatMul(GpuMessage, frozen=True):
+class MatMul(WorkerMessage, frozen=True):
     """Describes a quantized matrix (n, k), as MatMulNBits reads it."""
 
     n: int
@@ -65,7 +65,7 @@ class MatMul(GpuMessage, frozen=True):
         return sum(size if size > POOLED_BYTES else 1 << (size - 1).bit_length() for size in sizes)
 
 
-class Program(GpuMessage, frozen=True):
+class Program(WorkerMessage, frozen=True):
     """Says what a graph computes: one matrix product, or `count` experts of two matrices each."""
 
     matrices: tuple[MatMul, ...]
@@ -75,7 +75,7 @@ class Program(GpuMessage, frozen=True):
     activation: Activation | None = None
 
 
-class Operand(GpuMessage, frozen=True):
+class Operand(WorkerMessage, frozen=True):
     """Identifies the weights of one expert or matrix."""
 
     id: int
@@ -84,7 +84,7 @@ class Operand(GpuMessage, frozen=True):
     """These are empty if the GPU has the weights already."""
 
 
-class Run(GpuMessage, frozen=True):
+class Run(WorkerMessage, frozen=True):
     program: Program
     operands: tuple[Operand, ...]
     inputs: dict[str, Array]
@@ -93,11 +93,13 @@ class Run(GpuMessage, frozen=True):
     """Says how many rows each expert gets."""
 
 
-class Drop(GpuMessage, frozen=True):
+class Drop(WorkerMessage, frozen=True):
     ids: tuple[int, ...]
 
 
-class GpuReply(GpuMessage, frozen=True):
-    error: str = ""
+GpuRequest = Run | Drop
+
+
+class GpuReply(WorkerMessage, frozen=True):
     operators: int = 0
     """Counts the operators that a run has executed on the GPU."""

@@ -3,7 +3,8 @@
 A stored expert is an ONNX model by itself, and so the contract: on its first use each weight format
 is run by ONNX Runtime's own operators and by our kernels. Where ONNX Runtime fails or differs,
 numpy decides. Wrong kernels are replaced by plain C, which is checked in the same way, and the
-experts then go to ONNX Runtime.
+experts then go to ONNX Runtime. The kernels are checked here, where they serve; ONNX Runtime and
+all measurements run in a worker process, so that they leave nothing behind.
 
 Bids are made of how fast the kernels run (coeld.engine.worker.timing). Checks and speeds are
 remembered on disk under everything they depend on, so only the first engine on a machine takes that
@@ -19,22 +20,23 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
-from functools import cache, partial
+from contextlib import closing
+from functools import cache
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 
-import onnxruntime as ort
 from msgspec.structs import replace
 
+from coeld.compression.rows import Rows
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.native import check_preference, library, use
-from coeld.engine.model.native.sessions import OnnxRuntimeError
-from coeld.engine.model.verification import ROUNDING, KernelCheck
+from coeld.engine.model.native.sessions import library_path
+from coeld.engine.model.verification import ROUNDING, KernelCheck, Reference
 from coeld.engine.model.work_speed import WorkSpeed
-from coeld.engine.worker.timing import measure
-from coeld.errors import FrameError, ModelError
+from coeld.engine.model.worker_client import CallStopped, OnDemandWorker, WorkerProcess
+from coeld.engine.model.worker_messages import KernelSetup, PackedArray, RunReference, TimeKernels
+from coeld.errors import CoeldError, FrameError, ModelError
 from coeld.host.cgroups import cpu_cores
 from coeld.host.cpu.clock import allowed_mhz
 from coeld.host.heap import give_memory_back
@@ -52,7 +54,7 @@ AGAIN_S: Final = (30.0, 3600.0)
 IDLE_S: Final = 0.05
 """The process is idle if it has used less CPU time since the last check; any answer takes more."""
 SPARE_BYTES: Final = 160 << 20
-"""This much memory must be available, since a measurement needs some 80 MB for two seconds."""
+"""This much memory must be available, since a measurement needs some 120 MB for two seconds."""
 MOVED: Final = 0.1
 """A speed that changes by this fraction is published."""
 
@@ -67,7 +69,8 @@ class KernelCalibration:
         notify: Callable[[Kernels], None],
         backend: Backend = "native",
     ) -> None:
-        """This takes two seconds if nothing is remembered. `notify` gets later measurements."""
+        """This takes two seconds if nothing is remembered. `notify` gets later measurements. Raises
+        CoeldError if the worker fails."""
         self._file, self._threads, self._notify = file, threads, notify
         self._backend, self.work_speed = backend, WorkSpeed()
         self._proof = file.with_stem(f"{file.stem}-kernels")
@@ -75,6 +78,7 @@ class KernelCalibration:
         known = read_cached(self._proof, _checked_under())
         self._warning, *checked = map(str, known if known and isinstance(known, list) else [""])
         self._checked, self._checking = {*checked}, threading.Lock()
+        self._worker = OnDemandWorker("worker for the kernels' check", KernelSetup)
         if ignored := check_preference():
             log.warning(ignored)
         self._begin()
@@ -91,27 +95,31 @@ class KernelCalibration:
         found = _known(self._file, self._conditions)
         self.kernels = replace(found, name=self._name, warning=self._warning)
 
-    def verify(
-        self, experts: ExpertSet, pausing: Callable[[], AbstractContextManager[None]] = nullcontext
-    ) -> None:
-        """Check each format, once per processor, and each within `pausing`. The loaders' threads
-        call this. Raises ModelError if no kernels are right, and what a probe raises."""
+    def verify(self, experts: ExpertSet) -> None:
+        """Check each format, once per processor. The loaders' threads call this. Raises ModelError
+        if no kernels are right, and what a probe raises."""
         probes = experts.probes()
         with self._checking:
-            while fmt := min(probes.keys() - self._checked, default=""):
-                with pausing():
+            try:
+                while fmt := min(probes.keys() - self._checked, default=""):
                     check = probes[fmt]()
-                    if not (error := _error(fmt, check)) <= ROUNDING:  # nor if it is no number
+                    if not (error := _error(fmt, check, self._reference)) <= ROUNDING:  # or is NaN
                         self._fall_back(fmt, check, error)
-                self._checked.add(fmt)
-                write_cached(self._proof, _checked_under(), [self._warning, *sorted(self._checked)])
-                give_memory_back()
+                    self._checked.add(fmt)
+                    proof = [self._warning, *sorted(self._checked)]
+                    write_cached(self._proof, _checked_under(), proof)
+                    give_memory_back()
+            finally:
+                self._worker.end()
+
+    def _reference(self, request: RunReference) -> Rows:
+        return self._worker.call(request, PackedArray).values
 
     def _fall_back(self, fmt: str, check: KernelCheck, error: float) -> None:
         """Change to the plain kernels, if they pass this check. All others are then due again."""
         wrong = f"wrong by {100 * error:.0f} % ({fmt})"
         use("plain")
-        if not _error(fmt, check) <= ROUNDING:
+        if not _error(fmt, check, self._reference) <= ROUNDING:
             use(self._name)
             raise ModelError(
                 f"This device's results are {wrong}, even with the plain kernels, so it does not "
@@ -136,16 +144,20 @@ class KernelCalibration:
             return
         if self._used_s - used_s > IDLE_S or busy() or read_memory().available_bytes < SPARE_BYTES:
             return
-        self.work_speed.remeasure(partial(self._remeasure, busy, changed))
+        self._remeasure(busy, changed)
 
-    def _remeasure(self, busy: Callable[[], bool], changed: bool) -> float | None:
-        """Return the present decode speed over the published one, or None if work has come."""
+    def _remeasure(self, busy: Callable[[], bool], changed: bool) -> None:
         here = conditions(self._threads, self._name, self._backend)
-        found = measure(here["clock_mhz"], stop=busy, backend=self._backend)
-        give_memory_back()
-        self._used_s = time.process_time()
-        if found is None:
-            return None
+        try:
+            found, cpu_share = measure(here, busy)
+        except CoeldError as exc:
+            self.work_speed.correct(None)
+            if not isinstance(exc, CallStopped):
+                log.info("the kernels' speed cannot be measured again: %s", exc)
+                self._due_s = time.monotonic() + self._pause_s
+            return
+        finally:
+            self._used_s = time.process_time()
         self._pause_s = AGAIN_S[0] if changed else min(2 * self._pause_s, AGAIN_S[1])
         self._due_s = time.monotonic() + self._pause_s
         before = self.kernels
@@ -155,22 +167,23 @@ class KernelCalibration:
         if self.kernels.moved(before, MOVED):
             _remember(self._file, here, self.kernels)
             self._publish()
-        return found.speeds(routed=False)[0] / max(1, best.speeds(routed=False)[0])
+        factor = found.speeds(routed=False)[0] / max(1, best.speeds(routed=False)[0])
+        self.work_speed.correct(factor, cpu_share)
 
     def _publish(self) -> None:
         self._notify(self.kernels)
 
 
-def _error(fmt: str, check: KernelCheck) -> float:
+def _error(fmt: str, check: KernelCheck, reference: Reference) -> float:
     """Return the error of the kernels that are in use."""
     try:
-        if (error := check.error()) <= ROUNDING:
+        if (error := check.error(reference)) <= ROUNDING:
             return error
         why = f"differs from them by {100 * error:.0f} %"
-    except OnnxRuntimeError as exc:
+    except CoeldError as exc:
         why = f"has failed: {exc}"
     log.warning("the kernels are checked against numpy (%s), since ONNX Runtime %s", fmt, why)
-    return check.error(in_numpy=True)
+    return check.error(None)
 
 
 def _checked_under() -> dict[str, Any]:
@@ -182,10 +195,19 @@ def _known(file: Path, depends_on: dict[str, Any]) -> Kernels:
     try:
         return replace(Kernels.from_json(read_cached(file, depends_on)), remembered=True)
     except FrameError:
-        kernels = measure(depends_on["clock_mhz"], backend=depends_on["backend"])
-    assert kernels is not None, "nothing stops it"
+        kernels, _cpu_share = measure(depends_on)
     _remember(file, depends_on, kernels)
     return kernels
+
+
+def measure(
+    here: dict[str, Any], stop: Callable[[], bool] = lambda: False
+) -> tuple[Kernels, float]:
+    """Time the kernels under these `conditions`; see TimeKernels. Raises CoeldError if the worker
+    fails, and CallStopped as soon as `stop` returns true."""
+    with closing(WorkerProcess(KernelSetup(here["threads"], here["kernels"]))) as worker:
+        worker.should_stop = stop
+        return worker.call(TimeKernels(here["clock_mhz"], here["backend"]), tuple[Kernels, float])
 
 
 def _remember(file: Path, depends_on: dict[str, Any], kernels: Kernels) -> None:
@@ -221,7 +243,8 @@ def _limits() -> dict[str, float]:
 def processor() -> dict[str, Any]:
     """Return what the kernels' results depend on."""
     build = sha256(Path(library()).read_bytes()).hexdigest()[:16]
-    return {"cpu": _cpu_name(), "build": build, "onnxruntime": ort.__version__}
+    version = library_path().name.removeprefix("libonnxruntime.so.")
+    return {"cpu": _cpu_name(), "build": build, "onnxruntime": version}
 
 
 def _cpu_name() -> str:

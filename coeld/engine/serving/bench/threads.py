@@ -1,26 +1,22 @@
 """Chooses the number of threads for `engine.threads = 0`, and the CPUs for any number.
 
-Where the topology leaves a choice, each plan is timed in a child process, since ONNX Runtime's
-thread pool can be set only once in a process. The winner is remembered. A busy machine is not
-measured: it gets one thread per performance core until a later start.
+Where the topology leaves a choice, each plan is timed in a worker process on that plan's CPUs. The
+winner is remembered. A busy machine is not measured: it gets one thread per performance core until
+a later start.
 """
 
 import os
-import subprocess
-import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
-from statistics import geometric_mean
 from typing import Final
 
-from coeld.engine.model.threads import use_threads
+from coeld.engine.model.worker_client import WorkerProcess
+from coeld.engine.model.worker_messages import KernelSetup, TimeThreads
 from coeld.engine.serving.bench.calibrate import machine_is_quiet, processor
-from coeld.engine.worker.timing import MAKERS
-from coeld.host.child import environment
+from coeld.errors import CoeldError
 from coeld.host.cpu.topology import ThreadPlan, plan_for, thread_plans
 from coeld.host.small_files import ROOT, read_cached, write_cached
-from coeld.wire.ipc.kernels import ROWS
 
 GAIN: Final = 1.05
 """More threads must bring this speedup, since they also take the CPUs from everything else."""
@@ -49,7 +45,7 @@ def _best(plans: Sequence[ThreadPlan], file: Path) -> ThreadPlan:
         return plans[0]
     try:
         best = fastest({plan: time_plan_us(plan) for plan in plans})
-    except (OSError, subprocess.SubprocessError, ValueError):
+    except CoeldError:
         return plans[0]
     with suppress(OSError):
         file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -67,18 +63,8 @@ def fastest(times_us: dict[ThreadPlan, float]) -> ThreadPlan:
 
 
 def time_plan_us(plan: ThreadPlan) -> float:
-    """Return the geometric mean of decode and prefill times of experts and attention."""
-    command = [sys.executable, "-m", __name__, *map(str, (plan.threads, *plan.cpus))]
-    return float(subprocess.check_output(command, env=environment(), timeout=MEASURE_S))
-
-
-def _main(threads: int, *cpus: int) -> None:
-    os.sched_setaffinity(0, cpus)
-    use_threads(threads)
-    kernels = MAKERS["experts"](), MAKERS["attention"]()
-    times_us = [run(rows).us for run in kernels for rows in (ROWS[0], ROWS[-1])]
-    sys.stdout.write(str(geometric_mean(times_us)))
-
-
-if __name__ == "__main__":
-    _main(*map(int, sys.argv[1:]))
+    """Return the geometric mean of decode and prefill times of experts and attention. Raises
+    CoeldError."""
+    with closing(WorkerProcess(KernelSetup(plan.threads, cpus=plan.cpus))) as worker:
+        worker.deadline_s = MEASURE_S
+        return worker.call(TimeThreads(), float)

@@ -1,1 +1,2 @@
-"""Decodes and scales the images in requests, and encodes them on this device and on others."""
+"""Puts the images of requests into prompts, and has them encoded here and on other devices. The
+worker process decodes them (coeld.engine.worker.decoding)."""

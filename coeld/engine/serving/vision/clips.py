@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.engine.serving.vision.tilings import Pixels
+from coeld.store.vision import Tower
 
 DISTANCE_MAX_BY_CELL: Final = {4: 12, 16: 4}
 """Blocks are compared by the mean colours of square cells: small cells show small objects, and
@@ -76,6 +77,25 @@ class Clip(NamedTuple):
         return bool(
             (np.diff(first_uses) > 0).all() and (places == np.arange(places.shape[1])).all()
         )
+
+
+def clip_inputs(tower: Tower, clip: Clip) -> dict[str, NDArray[np.generic]]:
+    """Return the inputs of coeld.engine.worker.clip_graph, without frames that add no block."""
+    merge, patch, area = tower.merge, tower.patch, tower.merge**2
+    patches = clip.blocks.reshape(-1, merge, patch, merge, 3 * patch).swapaxes(2, 3)
+    corners = merge * np.stack(np.divmod(clip.places, clip.frames.shape[2]), axis=1)
+    positions = corners[:, None] + np.indices((merge, merge)).reshape(2, area).T
+    borders = area * clip.borders
+    frames = np.flatnonzero(np.diff(borders))
+    seen = area * clip.frames[frames, ..., None] + np.arange(area)
+    return {
+        "patches": patches.reshape(-1, 3 * patch**2),
+        "positions": positions.reshape(-1, 2),
+        "frame_count": np.array(len(frames)),
+        "frame_starts": borders[frames, None],
+        "frame_stops": borders[frames + 1, None],
+        "frame_patches": seen.reshape(len(frames), -1),
+    }
 
 
 def leading_clip(first: Pixels, later: Iterable[Pixels], step: int) -> Clip:

@@ -75,6 +75,11 @@ class Dispatch:
 
     def run(self, tiles: Sequence[Tile]) -> None:
         """Returns when each has its embeddings or an error, or is cancelled."""
+        try:
+            for tile in tiles:  # later the worker is busy encoding, and the peers would wait
+                tile.pixels()
+        except CoeldError as exc:
+            return fail(tiles, exc)
         table = self._peers.board.table
         unfit = {self._me, *self._peers.health.excluded_ranks()}
         others = sorted(table.addresses.keys() - unfit) if table else []

@@ -1,31 +1,32 @@
-"""Runs the vision encoder on this device. An image opens it, and it closes when idle.
+"""Has this device's worker process run the vision encoder (coeld.engine.worker.images).
 
-Its weights are used where they are mapped. Caches and experts make room for them meanwhile.
+Caches and experts make room for its weights while it is in use.
 """
 
 import os
 import threading
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 import numpy as np
-import onnxruntime as ort
 
 from coeld.compression.rows import Rows
-from coeld.engine.serving.vision.clips import Clip
-from coeld.engine.worker.clip_graph import clip_inputs, for_clips
-from coeld.engine.worker.encoder import UNABLE, open_graph
+from coeld.engine.model.threads import thread_count
+from coeld.engine.model.worker_client import OnDemandWorker
+from coeld.engine.model.worker_messages import EncodeClip, ImageSetup, PackedArray
+from coeld.engine.serving.vision.clips import Clip, clip_inputs
 from coeld.errors import BadChecksum, ModelError, Overloaded
-from coeld.host.heap import give_memory_back
 from coeld.host.memory import read_memory
 from coeld.store.store import Store, size_text
 from coeld.store.vision import Tower, Vision
+from coeld.wire.health import PAUSE_S_MAX
 
 FLOAT_COST: Final = 3
 """Attention's multiplications in float32 cost this many in int8."""
 OPEN_BYTES_PER_S: Final = 500e6
+LATE_FACTOR: Final = 10
+"""A clip may take this many times as long as predicted, and PAUSE_S_MAX more."""
 
 
 class VisionEncoder:
@@ -33,7 +34,10 @@ class VisionEncoder:
 
     def __init__(self, store: Store) -> None:
         self._store, self._lock = store, threading.Lock()
-        self._open: tuple[Vision, ort.InferenceSession] | None = None
+        self.worker = OnDemandWorker(
+            "worker for images", lambda: ImageSetup(str(store.root), thread_count())
+        )
+        """This also decodes the images."""
         self._verified: Vision | None = None
         """This encoder's checksums were right, so reopening it need not read all weights again."""
         self._used = False
@@ -41,9 +45,6 @@ class VisionEncoder:
         """Counts its weights while it is open, and what a clip needs beyond a single tile."""
         self.make_room: Callable[[], None] = lambda: None
         """This is called when `bytes` has grown, before the weights are read."""
-        self._run = ort.RunOptions()
-        """Frees the arena after each tile. Without an arena, activations fragment the heap."""
-        self._run.add_run_config_entry("memory.enable_memory_arena_shrinkage", "cpu:0")
         self.speed: Callable[[], float] = lambda: 1e5
         """Returns this device's speed, in int8 multiplications per microsecond."""
         self._free_at_s = 0.0
@@ -53,7 +54,7 @@ class VisionEncoder:
         """Return the seconds until it can begin, and for each unit of `work`. Raises as `require`
         does."""
         self.require(vision, patches)
-        opening_s = 0.0 if self._open else vision.bytes / OPEN_BYTES_PER_S
+        opening_s = 0.0 if self.bytes else vision.bytes / OPEN_BYTES_PER_S
         return max(0.0, self._free_at_s - time.monotonic()) + opening_s, 1e-6 / self.speed()
 
     def encode(self, vision: Vision, clip: Clip) -> Rows:
@@ -62,26 +63,28 @@ class VisionEncoder:
         all_patches, patches = len(inputs["patches"]), clip.frames[0].size * tower.merge**2
         with self._lock:
             self.require(vision, all_patches)
-            amount = work(tower, patches) * all_patches / patches
-            self._free_at_s = time.monotonic() + amount / self.speed() / 1e6
+            expected_s = work(tower, patches) * all_patches / patches / self.speed() / 1e6
+            self._free_at_s = time.monotonic() + expected_s
             try:
                 extra = activation_bytes(tower, all_patches) - activation_bytes(tower, patches)
                 self._reserve(vision.bytes + extra)
-                rows: Rows = self._session(vision).run(None, inputs, self._run)[0]
-            except (*UNABLE, OSError, MemoryError) as exc:
+                self._verify(vision)
+                request = EncodeClip(vision, {k: PackedArray.of(v) for k, v in inputs.items()})
+                deadline_s = PAUSE_S_MAX + LATE_FACTOR * expected_s
+                rows: Rows = self.worker.call(request, PackedArray, deadline_s).values
+            except (OSError, MemoryError) as exc:
                 raise ModelError(f"The vision encoder has failed: {exc}") from exc
             finally:
                 self._free_at_s, self._used, self.bytes = 0.0, True, vision.bytes
-        give_memory_back()
         if not np.isfinite(rows).all():
             raise ModelError("The vision encoder computed infinite values: add the model again.")
         return rows
 
     def close_if_idle(self) -> None:
-        """Close the encoder if it has encoded nothing since the last call."""
+        """Give up the room for the weights if nothing was encoded since the last call."""
         if self._lock.acquire(blocking=False):
             if not self._used:
-                self._open, self.bytes = None, 0
+                self.bytes = 0
             self._used = False
             self._lock.release()
 
@@ -89,7 +92,7 @@ class VisionEncoder:
         """Raises CoeldError if a tile of so many patches cannot be encoded here."""
         if missing := [ref for ref in vision.blobs() if not self._store.has(ref)]:
             raise BadChecksum(self._store.damage_message(missing))
-        needed = activation_bytes(vision.tower, patches)
+        needed = activation_bytes(vision.tower, patches) + self.worker.start_bytes
         if needed > read_memory().available_bytes:
             raise Overloaded(
                 f"No device has {size_text(needed)} of memory free to encode an image. Lower "
@@ -101,17 +104,10 @@ class VisionEncoder:
             self.bytes = size
             self.make_room()
 
-    def _session(self, vision: Vision) -> ort.InferenceSession:
-        if (opened := self._open) is None or opened[0] != vision:
-            if vision != self._verified:
-                self._store.verify(vision.blobs())
-                self._verified = vision
-            path = self._store.blob_path(vision.graph)
-            session = open_graph(
-                path, prepack=False, arena=True, rewrite=partial(for_clips, vision.tower)
-            )
-            opened = self._open = vision, session
-        return opened[1]
+    def _verify(self, vision: Vision) -> None:
+        if vision != self._verified:
+            self._store.verify(vision.blobs())
+            self._verified = vision
 
 
 def work(tower: Tower, patches: int) -> int:

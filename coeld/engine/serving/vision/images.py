@@ -8,17 +8,19 @@ from contextlib import suppress
 from functools import partial
 from itertools import accumulate
 from math import prod
+from types import MappingProxyType
 from typing import Any, Final
 
 from coeld.engine.core.prompt_images import EncodedImage, PlacedImage, PromptImages
 from coeld.engine.model.batch import ImageSpan
+from coeld.engine.model.worker_client import OnDemandWorker
+from coeld.engine.model.worker_messages import DecodeImage, MeasureImage, PackedArray, Size
 from coeld.engine.parallel.transport import frames
 from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.transport.connection import Introduction
 from coeld.engine.serving.vision.dispatch import Dispatch, Tile, fail, serve
 from coeld.engine.serving.vision.encoder import VisionEncoder
-from coeld.engine.serving.vision.tilings import PLACEHOLDER, Pixels, cut, tiling_of
-from coeld.engine.worker.decoding import decode, measure
+from coeld.engine.serving.vision.tilings import PLACEHOLDER, Pixels, tiling_of
 from coeld.errors import BadRequest, ModelError
 from coeld.ids import NodeId
 from coeld.store.manifest import Manifest
@@ -28,8 +30,8 @@ from coeld.wire.images import marks_in, new_marks, split, without
 from coeld.wire.requests import GenerationRequest
 
 DECODABLE_MAX: Final = 1024
-"""So many files that have decoded without error are remembered, to spare the next turn the
-check."""
+"""So many files that have decoded without error are remembered, so that the next turn needs no
+worker."""
 REQUESTS_MAX: Final = 4
 """The images of this many requests are encoded at the same time."""
 _DECODING: Final = threading.Lock()
@@ -37,22 +39,35 @@ _DECODING: Final = threading.Lock()
 
 
 class ImageFile:
-    """Decodes a file when its pixels are first needed. Raises BadRequest."""
+    """Has the worker decode a file when its pixels are first needed. Raises BadRequest,
+    Unavailable."""
 
-    def __init__(self, data: bytes, vision: Vision, pixels_max: int) -> None:
-        self._data, self.vision = data, vision
-        self.tiling = tiling_of(vision.tower, measure(data), pixels_max)
-        scaled = f"{vision.graph.sha256} {self.tiling.sizes}".encode()
-        self.digest = hashlib.sha256(data).digest() + scaled
+    def __init__(
+        self,
+        data: bytes,
+        vision: Vision,
+        pixels_max: int,
+        worker: OnDemandWorker,
+        sizes: Mapping[bytes, Size] = MappingProxyType({}),
+    ) -> None:
+        """`sizes` spares the worker the files with these checksums."""
+        self._data, self.vision, self._worker = data, vision, worker
+        self.checksum = hashlib.sha256(data).digest()
+        self.size = sizes.get(self.checksum) or worker.call(MeasureImage(data), tuple[int, int])
+        self.tiling = tiling_of(vision.tower, self.size, pixels_max)
+        self.digest = self.checksum + f"{vision.graph.sha256} {self.tiling.sizes}".encode()
         self._tiles: list[Pixels] = []
 
     def tile(self, index: int) -> Pixels:
         """Return the pixels of one tile. Any thread may call this."""
-        with _DECODING:
-            if not self._tiles:
-                image = decode(self._data, self.tiling.sizes[0])
-                self._tiles, self._data = cut(self.vision.tower, self.tiling, image), b""
+        if not self._tiles:
+            with _DECODING:
+                self._tiles, self._data = self._tiles or self._decoded(), b""
         return self._tiles[index]
+
+    def _decoded(self) -> list[Pixels]:
+        request = DecodeImage(self._data, self.vision.tower, self.tiling.sizes, self.tiling.tile)
+        return [tile.values for tile in self._worker.call(request, list[PackedArray])]
 
 
 Files = Mapping[str, ImageFile]
@@ -74,7 +89,7 @@ class Images:
     def __init__(self, manifest: Manifest, store: Store, ids_of: Lookup) -> None:
         self._manifest, self._store, self._ids_of = manifest, store, ids_of
         self._vision, self.encoder = manifest.vision, VisionEncoder(store)
-        self._decodable: dict[bytes, None] = {}
+        self._decodable: dict[bytes, Size] = {}
         self._workers = ThreadPoolExecutor(REQUESTS_MAX, "vision")
         self._reader = ThreadPoolExecutor(1, "images")
         self.peers = Peers(Introduction("", manifest.hash, NodeId("")), 1.0)
@@ -143,10 +158,10 @@ class Images:
     def _checked(self, data: bytes, pixels_max: int) -> ImageFile:
         if (vision := self.vision) is None:
             raise BadRequest(f"this device lacks the vision encoder of {self._manifest.name}.")
-        file = ImageFile(data, vision, pixels_max)
-        if file.digest not in self._decodable:
+        file = ImageFile(data, vision, pixels_max, self.encoder.worker, self._decodable)
+        if file.checksum not in self._decodable:
             file.tile(0)
-            self._decodable[file.digest] = None
+            self._decodable[file.checksum] = file.size
             if len(self._decodable) > DECODABLE_MAX:
                 del self._decodable[next(iter(self._decodable))]
         return file

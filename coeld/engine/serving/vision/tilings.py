@@ -5,15 +5,13 @@ as the pixel limit demands.
 """
 
 from collections.abc import Callable
-from itertools import product
 from math import ceil, floor, isqrt, sqrt
 from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
-from PIL import Image
 
-from coeld.engine.worker.decoding import Size
+from coeld.engine.model.worker_messages import Size
 from coeld.store.vision import IMAGE_TOKEN, Family, Tower
 
 Pixels = NDArray[np.uint8]
@@ -49,17 +47,6 @@ class ImageTiling(NamedTuple):
 
 def tiling_of(tower: Tower, size: Size, pixels_max: int) -> ImageTiling:
     return FAMILIES[tower.family](tower, *size, min(pixels_max, tower.pixels_max))
-
-
-def cut(tower: Tower, tiling: ImageTiling, image: Image.Image) -> list[Pixels]:
-    """Return the tiles, in the order of the prompt."""
-    resample = Image.Resampling.LANCZOS if tower.family == "idefics3" else Image.Resampling.BICUBIC
-    for size in tiling.sizes:
-        image = image.resize(size, resample)
-    pixels, (width, height) = np.asarray(image), tiling.tile
-    corners = product(range(0, image.height, height), range(0, image.width, width))
-    tiles = [pixels[top : top + height, left : left + width] for top, left in corners]
-    return [*tiles, np.asarray(image.resize(tiling.tile, resample))] if len(tiles) > 1 else tiles
 
 
 def _qwen(tower: Tower, width: int, height: int, most: int) -> ImageTiling:

@@ -14,7 +14,7 @@ from coeld.agent.paths import peer, probes
 from coeld.agent.paths.finder import PathFinder
 from coeld.agent.paths.greetings import Greeting
 from coeld.diagnosis.checks import network
-from coeld.host.tcp import connect
+from coeld.host.async_tcp import connect
 from coeld.trust.listener import SwarmListener
 from coeld.wire.records import DeviceRecord
 from lab.engines.trusted import member, swarm

@@ -42,7 +42,7 @@ def test_a_slowdown_outlasts_a_change_of_layout_and_ends_only_by_a_measurement()
         assert not speed.is_stale
         processor.now_s += STALE_S
         assert speed.is_stale
-        speed.remeasure(lambda found=measured: found)
+        speed.correct(measured)
         assert round(speed.factor, 2) == factor
 
 

@@ -103,7 +103,7 @@ def test_encoders_are_exact_on_older_processors(tmp_path, monkeypatch, cpu, satu
         return done.stdout
 
     probe = (
-        "from coeld.engine.model.threads import use_threads; use_threads(1)\n"
+        "from coeld.engine.worker.thread_pool import start_pool; start_pool(1)\n"
         "from coeld.engine.worker.integer_products import signed_weights_saturate\n"
         "print(signed_weights_saturate())"
     )

@@ -74,7 +74,7 @@ def test_copies_in_shared_memory_do_not_shrink_the_budget(tmp_path) -> None:
     def budget(available_kb: int, gpu_bytes: int) -> int:
         sensors = Sensors(0, 0, tmp_path, tmp_path)
         meminfo.write_text(f"MemTotal: 8000000 kB\nMemAvailable: {available_kb} kB\n")
-        return sensors.sample(gpu_bytes=gpu_bytes).memory_budget_bytes
+        return sensors.sample(worker_bytes=gpu_bytes).memory_budget_bytes
 
     (meminfo := tmp_path / "proc/meminfo").parent.mkdir()
     meminfo.write_text("MemTotal: 8000000 kB\nMemAvailable: 6000000 kB\n")

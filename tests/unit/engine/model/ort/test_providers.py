@@ -7,12 +7,13 @@ import numpy as np
 import onnxruntime as ort
 import pytest
 
-from coeld.engine.model.ort import providers
 from coeld.engine.model.ort.client import Client
 from coeld.engine.model.ort.messages import Run
-from coeld.engine.model.ort.providers import CPU, CUDA, CUDA_NAME, WEBGPU
+from coeld.engine.model.ort.providers import CPU, CUDA, WEBGPU, gpu_providers
 from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.open_model import OpenModel
+from coeld.engine.worker import providers
+from coeld.engine.worker.providers import CUDA_NAME
 from coeld.errors import GpuError
 from coeld.host.gpu import install_command
 from coeld.importing.importer import Precision
@@ -38,16 +39,20 @@ def test_a_missing_provider_is_reported_with_the_command_that_installs_it(monkey
     assert str(error.value).endswith(install_command())
 
 
+def test_cuda_is_tried_where_onnx_runtime_has_it() -> None:
+    assert (CUDA in gpu_providers()) == (CUDA_NAME in ort.get_available_providers())
+
+
 @pytest.mark.skipif(CUDA_NAME in ort.get_available_providers(), reason="CUDA may work here")
 @pytest.mark.slow
 def test_the_next_provider_is_tried_until_one_is_right(model, monkeypatch, caplog) -> None:
-    def call(client, request, call=Client.call):
+    def call(client, request, call=Client.run):
         reply = call(client, request)
         if client.provider == HALF and isinstance(request, Run):
             request.output.view(client.memory)[...] = np.nan
         return reply
 
-    monkeypatch.setattr(Client, "call", call)
+    monkeypatch.setattr(Client, "run", call)
     model.gpu.providers = [CUDA, HALF, CPU]
     model.use_gpu("on")
     assert (model.gpu.status.state, model.gpu.status.failures) == ("active", 0)

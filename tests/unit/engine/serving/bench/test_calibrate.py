@@ -6,19 +6,19 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psutil
 import pytest
 from msgspec.structs import replace
 
 from coeld.engine.model import native, verification
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.graphs import Graph
-from coeld.engine.model.native.sessions import OnnxRuntimeError
 from coeld.engine.serving.bench import calibrate
 from coeld.engine.serving.bench.calibrate import KernelCalibration
 from coeld.engine.serving.loader import Loader
 from coeld.engine.serving.open_model import OpenModel
 from coeld.engine.worker import timing
-from coeld.errors import FrameError, ModelError
+from coeld.errors import FrameError, ModelError, OnnxRuntimeError
 from coeld.ids import Lot
 from coeld.importing.quantize.precision import Precision
 from coeld.sizing.lot_sets import LotForm
@@ -69,7 +69,7 @@ def test_a_measurement_is_remembered_for_the_same_machine_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runs = iter([1000, 2000, 3000])
-    monkeypatch.setattr(calibrate, "measure", lambda clock_mhz, **_: kernels(next(runs)))
+    monkeypatch.setattr(calibrate, "measure", lambda _here: (kernels(next(runs)), 1.0))
     monkeypatch.setattr(calibrate.os, "getloadavg", lambda: (0.0, 0.0, 0.0))
     cache = tmp_path / "calibration.json"
     first = known(cache)
@@ -85,7 +85,7 @@ def test_a_measurement_is_remembered_for_the_same_machine_only(
 def test_a_busy_machine_and_a_disk_that_cannot_be_written_are_not_remembered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(calibrate, "measure", lambda clock_mhz, **_: kernels())
+    monkeypatch.setattr(calibrate, "measure", lambda _here: (kernels(), 1.0))
     monkeypatch.setattr(calibrate.os, "getloadavg", lambda: (999.0, 0.0, 0.0))
     assert not known(tmp_path / "c.json").remembered
     assert list(tmp_path.iterdir()) == []
@@ -118,7 +118,7 @@ def test_damaged_measurements_are_refused_and_measured_anew(
 ) -> None:
     with pytest.raises(FrameError):
         Kernels.from_json(damaged)
-    monkeypatch.setattr(calibrate, "measure", lambda clock_mhz, **_: kernels())
+    monkeypatch.setattr(calibrate, "measure", lambda _here: (kernels(), 1.0))
     monkeypatch.setattr(calibrate.os, "getloadavg", lambda: (0.0, 0.0, 0.0))
     cache = tmp_path / "c.json"
     known(cache)
@@ -171,7 +171,7 @@ def break_kernels(monkeypatch):
     run, broken = Graph.run, set()
     monkeypatch.setattr(Graph, "run", lambda *a: run(*a) * (1 + (native.in_use() in broken)))
     monkeypatch.setattr(
-        calibrate, "measure", lambda _mhz, backend: replace(kernels(), backend=backend)
+        calibrate, "measure", lambda here: (replace(kernels(), backend=here["backend"]), 1.0)
     )
     return lambda *names: broken.update(names)
 
@@ -233,12 +233,12 @@ def unable(*_):
 
 
 @pytest.mark.parametrize("wrong_kernels", [False, True])
-@pytest.mark.parametrize("run", [unable, lambda _self, x, n: np.ones((len(x), n))])
+@pytest.mark.parametrize("run", [unable, lambda _self, ask: np.ones((ask.x.shape[0], ask.columns))])
 def test_numpy_decides_where_onnx_runtime_fails_or_differs(
     quiet, experts, tmp_path, monkeypatch, caplog, break_kernels, run, wrong_kernels
 ) -> None:
     best = native.use(None)
-    monkeypatch.setattr(verification.CpuSession, "run", run)
+    monkeypatch.setattr(KernelCalibration, "_reference", run)
     if wrong_kernels:
         break_kernels(best)
     calibration = KernelCalibration(tmp_path / "c.json", 1, print)
@@ -269,7 +269,7 @@ def test_one_slow_measurement_does_not_stay(
     monkeypatch.setattr(calibrate, "IDLE_S", 1e9)  # what this test did before does not count
     file, reported = tmp_path / "c.json", Reported()
     true = slow(file)
-    monkeypatch.setattr(calibrate, "measure", lambda *_, **__: true)  # whatever the host's load
+    monkeypatch.setattr(calibrate, "measure", lambda *_: (true, 1.0))  # whatever the host's load
     calibration = KernelCalibration(file, 1, reported.append)
     calibration.remeasure_if_due(lambda: False)
     assert reported == [], "it was not time yet"
@@ -280,6 +280,17 @@ def test_one_slow_measurement_does_not_stay(
     (found,) = reported
     assert found.speeds(True) == true.speeds(True)
     assert KernelCalibration(file, 1, reported.append).kernels.speeds(True) == found.speeds(True)
+
+
+def test_work_ends_a_measurement_and_its_worker(quiet, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(calibrate, "IDLE_S", 1e9)
+    slow(file := tmp_path / "c.json")
+    reported, before = Reported(), {*psutil.Process().children()}
+    calibration = KernelCalibration(file, 1, reported.append)
+    calibration._due_s = 0.0
+    calibration.remeasure_if_due(lambda: bool({*psutil.Process().children()} - before))
+    assert (reported, calibration._due_s) == ([], 0.0)
+    assert {*psutil.Process().children()} <= before
 
 
 def test_what_a_former_quota_allowed_counts_no_longer(
@@ -333,7 +344,7 @@ def test_the_environment_can_choose_the_kernels(monkeypatch, tmp_path, caplog, p
     best = native.use(None)
     with monkeypatch.context() as patch:
         patch.setenv("COELD_KERNELS", preferred)
-        patch.setattr(calibrate, "measure", lambda *_, **__: kernels())
+        patch.setattr(calibrate, "measure", lambda *_: (kernels(), 1.0))
         native.use(None)
         used = KernelCalibration(tmp_path / "calibration.json", 1, print).kernels.name
     assert native.use(None) == best

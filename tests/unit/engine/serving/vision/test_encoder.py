@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from coeld.engine.serving.jobs import tokenize_prompt
-from coeld.engine.serving.vision import images
 from coeld.engine.serving.vision.clips import Clip
 from coeld.engine.serving.vision.encoder import VisionEncoder
+from coeld.engine.serving.vision.images import ImageFile
 from coeld.store.store import Store
 from coeld.wire.requests import GenerationRequest, Message
 from lab.models.tiny_vision import IMAGES, write_seeing
@@ -27,8 +27,8 @@ def store(tmp_path_factory) -> Store:
 
 
 def test_a_job_returns_to_the_scheduler_while_its_image_is_decoded(store, monkeypatch) -> None:
-    go_on, decode = threading.Event(), images.decode
-    monkeypatch.setattr(images, "decode", lambda *what: go_on.wait(60) and decode(*what))
+    go_on, decode = threading.Event(), ImageFile._decoded
+    monkeypatch.setattr(ImageFile, "_decoded", lambda file: go_on.wait(60) and decode(file))
     ask = GenerationRequest(
         messages=(Message(role="user", content=MARKS[0]),), images={MARKS[0]: IMAGES[0]}
     )
