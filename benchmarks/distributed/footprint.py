@@ -1,7 +1,8 @@
 """What an idle device costs: memory, processor time and traffic.
 
 An encrypted swarm holds a model, and nobody asks it. Each daemon has a network namespace of its
-own, so its adapter's counters show all that it sends, with headers. Time is not dilated.
+own, so its adapter's counters show all that it sends, with headers. Time is not dilated. Memory is
+resident memory, and the engine's is without the weights.
 """
 
 import argparse
@@ -14,8 +15,9 @@ from typing import NamedTuple
 
 import psutil
 
-from coeld.store.store import Store, default_store
+from coeld.store.store import default_store
 from lab.daemons import driver
+from lab.daemons.agents import Daemon, running
 from lab.daemons.lab_swarm import LabDevice, swarm_in_lab
 from lab.network import missing
 
@@ -43,21 +45,35 @@ def counters(device: LabDevice) -> Counters:
     return Counters(cpu_s("agent"), cpu_s("engine"), sent_bytes, sent_packets)
 
 
+def memory_mb(device: Daemon) -> list[str]:
+    """Return the resident memory of the agent, of the engine and its workers besides the weights,
+    and of the weights. Mapped weights count only as far as they are resident."""
+    status, children = device.wait(), device.children()
+    stats, store = status["engine"]["stats"] or {}, status["agent"]["store_dir"]
+    maps = (each for child in children for each in child.memory_maps())
+    weights_bytes = sum(each.rss for each in maps if each.path.startswith(store))
+    weights_bytes += stats.get("weights_bytes", 0) - stats.get("mapped_bytes", 0)
+    engine_bytes = sum(child.memory_info().rss for child in children) - weights_bytes
+    sizes = status["agent"]["rss_bytes"], engine_bytes, weights_bytes
+    return [f"{size / 1e6:.0f}" for size in sizes]
+
+
 def row(device: LabDevice, used: Counters, minutes: float) -> str:
-    """Memory is resident memory. The engine's includes the weights."""
-    agent_bytes, engine_bytes = (
-        sum(process.memory_info().rss for process in processes(device, part))
-        for part in ("agent", "engine")
-    )
-    demand = Store(default_store()).manifest(device.model).demand()
-    weights_bytes = demand.trunk_bytes + driver.lots_served(device) * demand.lot_bytes
     return ROW.format(
         device.name,
-        *(f"{size / 1e6:.0f}" for size in (agent_bytes, engine_bytes, weights_bytes)),
+        *memory_mb(device),
         *(f"{cpu_s / minutes:.2f}" for cpu_s in (used.agent_cpu_s, used.engine_cpu_s)),
         f"{used.sent_bytes / minutes / 1e3:.0f}",
         f"{used.sent_packets / minutes:.0f}",
     )
+
+
+def row_without_model(folder: Path) -> str:
+    device = Daemon(folder / "no model", folder / "store")
+    with running(device):
+        device.wait(lambda status: status["engine"]["pid"])
+        time.sleep(10)
+        return ROW.format(device.name, *memory_mb(device), *[""] * 4)
 
 
 def main() -> None:
@@ -87,6 +103,7 @@ def main() -> None:
         for device, first in zip(devices, before, strict=True):
             used = Counters._make(b - a for a, b in zip(first, counters(device), strict=True))
             print(row(device, used, args.seconds / 60), flush=True)
+        print(row_without_model(Path(folder)))
 
 
 if __name__ == "__main__":
