@@ -43,7 +43,7 @@ AGENT_FILES = (
     "coeld/host/cgroups.py",
     "coeld/host/cpu/topology.py",
     "coeld/engine/serving/vision/tilings.py",
-    "coeld/engine/worker/decoding.py",
+    "coeld/engine/worker/image_decoding.py",
 )
 """The agent's context is the first AGENT_CHARACTERS of these files of the repository."""
 AGENT_CHARACTERS = 17_500

@@ -18,8 +18,8 @@ from coeld.engine.model.worker_messages import (
     PackedArray,
 )
 from coeld.engine.worker.clip_graph import for_clips
-from coeld.engine.worker.decoding import cut, decode, measure
 from coeld.engine.worker.encoder import UNABLE, open_graph
+from coeld.engine.worker.image_decoding import cut, decode, measure
 from coeld.engine.worker.thread_pool import start_pool
 from coeld.errors import ModelError
 from coeld.host.heap import give_memory_back

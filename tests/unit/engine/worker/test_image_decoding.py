@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 from PIL import ExifTags, Image, ImageOps
 
-from coeld.engine.worker import decoding
-from coeld.engine.worker.decoding import decode, measure
+from coeld.engine.worker import image_decoding
+from coeld.engine.worker.image_decoding import decode, measure
 from coeld.errors import BadRequest
 from coeld.host.memory import MemoryReading
 
@@ -125,7 +125,7 @@ HUNGRY = {
 UNDER_LIMITS = """
 import pathlib, resource, sys, psutil
 from coeld.errors import BadRequest
-from coeld.engine.worker.decoding import Image, decode
+from coeld.engine.worker.image_decoding import Image, decode
 Image.init()
 for path in pathlib.Path(sys.argv[1]).iterdir():
     data = path.read_bytes()
@@ -160,7 +160,9 @@ def test_an_allocation_that_fails_is_reported_as_lack_of_memory(hungry: Path) ->
 def test_a_file_is_refused_before_it_exceeds_the_available_memory(
     hungry: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    monkeypatch.setattr(decoding, "read_memory", lambda: MemoryReading(10**9, 5 * 10**6, 0, True))
+    monkeypatch.setattr(
+        image_decoding, "read_memory", lambda: MemoryReading(10**9, 5 * 10**6, 0, True)
+    )
     assert decode(saved(CLEAN, HUNGRY[name][0], **HUNGRY[name][1]), SIZE).size == SIZE
     with pytest.raises(BadRequest, match="not enough memory"):
         decode((hungry / name).read_bytes(), SIZE)
