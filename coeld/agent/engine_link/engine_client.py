@@ -132,9 +132,8 @@ class EngineClient:
     def worker_bytes(self) -> int:
         """Count the memory of the engine's workers, with a GPU's weights in the CPU's memory."""
         gpus = (slot.gpu for slot in self.slots if not slot.gpu.dedicated_bytes)
-        return sum(gpu.resident_bytes for gpu in gpus) + (
-            self._pong.worker_bytes if self.pid else 0
-        )
+        others_bytes = self._pong.worker_bytes if self.pid else 0
+        return sum(gpu.resident_bytes for gpu in gpus) + others_bytes
 
     @property
     def pid(self) -> int | None:

@@ -1,4 +1,4 @@
-"""Decodes image files that nobody vouches for to upright RGB, in at most about 300 MB."""
+"""Decodes untrusted image files to upright RGB, in at most about 300 MB."""
 
 import io
 import mmap
@@ -49,8 +49,8 @@ def measure(data: bytes) -> Size:
 
 
 def decode(data: bytes, wanted: Size) -> Image.Image:
-    """Return the first frame, on white. One that is much larger than `wanted` is reduced on the
-    way. Raises BadRequest."""
+    """Return the first frame, with transparency as white. One that is much larger than `wanted` is
+    reduced on the way. Raises BadRequest."""
     with _opened(data) as image:
         orientation = _orientation(image)
         width, height = (REDUCING_GAP * side for side in _turned(wanted, orientation))

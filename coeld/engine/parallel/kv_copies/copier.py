@@ -1,10 +1,10 @@
-"""Copies sealed KV pages and checkpoints to the devices that would need them, in the background
+"""Copies full KV pages and checkpoints to the devices that would need them, in the background
 (cf. Strati et al., DéjàVu, 2024).
 
 The route table *assigns* each device the shards of its primary and standby blocks, and those of the
 layout that is being prepared. There is one rule: a device sends what it has to each device that is
 assigned it and lacks it, and then drops what it is not assigned itself. It applies the rule to a
-sequence whenever that seals a page, and to all cached conversations when the table changes. That
+sequence whenever that fills a page, and to all cached conversations when the table changes. That
 covers failover, moves, devices that return, and new standbys. A coordinator that holds the whole
 model also gets all pages of its own requests.
 
@@ -233,7 +233,8 @@ class Copier:
         return False
 
     def _copy(self, backlog: Backlog) -> bool:
-        """Apply the rule to one conversation. Return False if it needs another turn."""
+        """Choose the pages of one conversation to `_send`. Return False if it needs another
+        turn."""
         path, targets, assigned = backlog.last.path(), self._targets, self._assigned
         offered = backlog.computed or reduce(or_, (prefix.held for prefix in path))
         wanted = {n: offered if n == backlog.fallback else some for n, some in targets.items()}
@@ -275,7 +276,7 @@ class Copier:
         return True
 
     def _send(self, remote: RemoteCopies, prefix: Prefix, shards: ShardSet) -> bool:
-        """Return False if the peer has failed or has no room."""
+        """Copy shards of one page to a peer. Return False if the peer has failed or has no room."""
         for some in prefix.format.split(shards, MESSAGE_BYTES):
             started_s = time.monotonic()
             copy = self._kv.copies.read(prefix, some)

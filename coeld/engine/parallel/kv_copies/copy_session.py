@@ -64,7 +64,7 @@ class RemoteCopies:
         """The peer has refused the last copy, but will have room soon."""
 
     def store(self, index: int, copy: Copy, gpu: bool) -> bool:
-        """Return False if the peer has no room."""
+        """Send the copy of a page to the peer. Return False if the peer has no room."""
         reply = self._call(frames.StoreCopy(index, _pack(copy, gpu)))
         self.is_spilling = reply.spilling
         if reply.stored:
