@@ -20,7 +20,7 @@ from lab.daemons.agents import ROOT, serving
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import write_hybrid
 from tests.fakes.agents import Device
-from tests.harness.releases import PREVIOUS, source_of
+from tests.harness.releases import PREVIOUS, SOURCES, source_of
 
 BEFORE = "afa80b9"
 """This early release cannot name a peer of another version."""
@@ -57,6 +57,8 @@ def swarm(folder: Path, store: Store, folders: dict[str, Path], **memory: Any) -
                 engine={"threads": 1},
                 swarm={"discovery": "off", "neighbours": neighbours},
             )
+            if home.is_relative_to(SOURCES):  # earlier releases read files on their event loop
+                device.loop_guard = None
             devices.append(device.start(UP, home))
             port = device.wait(lambda status: status["bus"]["broker_port"])["bus"]["broker_port"]
             neighbours = neighbours or [f"127.0.0.1:{port}"]

@@ -8,13 +8,14 @@ import pytest
 
 from lab.daemons.agents import ROOT
 
-PREVIOUS = "d1d38b56"
-"""This is the last release, 0.2.0."""
+PREVIOUS = "2bc6aa98"
+"""This is the last release, 0.3.0."""
+SOURCES = ROOT / ".demo"
 
 
 def source_of(commit: str) -> Path:
     """Returns the source of a commit with its kernels, which are built once."""
-    tree = ROOT / f".demo/source-{commit}"
+    tree = SOURCES / f"source-{commit}"
     if not any(tree.glob("coeld/**/_kernels.so")):
         archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True)
         if archive.returncode:
