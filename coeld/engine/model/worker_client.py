@@ -1,8 +1,11 @@
 """Starts worker processes (coeld.engine.worker) for the engine, calls them, and ends them."""
 
 import contextlib
+import fcntl
 import math
+import os
 import select
+import signal
 import socket
 import subprocess
 import sys
@@ -49,20 +52,25 @@ class WorkerProcess:
         self.should_stop: Callable[[], bool] = lambda: False
         """A call is given up as soon as this returns true."""
         try:
-            self._socket, theirs = socket.socketpair()
-            with theirs, contextlib.ExitStack() as on_failure:
-                on_failure.enter_context(self._socket)
+            with contextlib.ExitStack() as always, contextlib.ExitStack() as resources:
+                self._socket, theirs = socket.socketpair()
+                resources.enter_context(self._socket)
+                socket_fd = always.enter_context(theirs).fileno()
+                reader, writer = os.pipe()
+                always.callback(os.close, reader)
+                resources.callback(os.close, writer)
                 self.process = subprocess.Popen(
-                    [sys.executable, "-m", "coeld.engine.worker", str(theirs.fileno())],
+                    [sys.executable, "-m", "coeld.engine.worker", str(socket_fd)],
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,
-                    pass_fds=(theirs.fileno(), *fds),
+                    pass_fds=(socket_fd, reader, *fds),
                     env=environment() | {"OPENBLAS_NUM_THREADS": "1"},
                 )
-                on_failure.pop_all()
+                resources.callback(_kill, self.process)
+                _kill_at_hangup(self.process.pid, reader)
+                self._close = weakref.finalize(self, resources.pop_all().close)
         except OSError as exc:
             raise WorkerError(f"its process cannot be started: {exc}") from exc
-        self._close = weakref.finalize(self, _end, self.process, self._socket)
         self._socket.settimeout(DISK_STALL_S)
         self._poll, self._is_set_up = select.poll(), False
         self._poll.register(self._socket, select.POLLIN)
@@ -131,9 +139,12 @@ def _kill(process: subprocess.Popen[bytes]) -> int | None:
         return None
 
 
-def _end(process: subprocess.Popen[bytes], connection: socket.socket) -> None:
-    _kill(process)
-    connection.close()
+def _kill_at_hangup(pid: int, reader: int) -> None:
+    """Have the kernel kill a process when this pipe's writer closes, as it does however the engine
+    ends. PR_SET_PDEATHSIG would also fire when the thread that started the process ends."""
+    fcntl.fcntl(reader, fcntl.F_SETOWN, pid)
+    fcntl.fcntl(reader, fcntl.F_SETSIG, signal.SIGKILL)
+    fcntl.fcntl(reader, fcntl.F_SETFL, os.O_ASYNC)
 
 
 class OnDemandWorker:

@@ -1,15 +1,13 @@
 """The engine starts this as `python -m coeld.engine.worker SOCKET`; it is never run by hand.
 
-It ends after an unexpected error, and when the engine closes the socket or dies.
+It ends after an unexpected error, and is killed when the engine ends.
 """
 
 import contextlib
 import os
-import select
 import signal
 import socket
 import sys
-import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, assert_never
@@ -69,14 +67,6 @@ def _serve(engine: socket.socket) -> None:
             engine.sendall(framed((Failure.of(exc), None)))
 
 
-def _exit_on_hangup(engine: socket.socket) -> None:
-    """Exit when the engine closes the socket, also while the main thread is stuck in a library."""
-    poll = select.poll()
-    poll.register(engine, select.POLLRDHUP)
-    poll.poll()
-    os._exit(0)
-
-
 def main(socket_fd: int) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     with contextlib.suppress(OSError):  # when memory runs out, this process is missed least
@@ -84,7 +74,6 @@ def main(socket_fd: int) -> None:
     use_one_heap()
     keep_freed_buffers()
     engine = socket.socket(fileno=socket_fd)
-    threading.Thread(target=_exit_on_hangup, args=(engine,), name="hangup", daemon=True).start()
     try:
         _serve(engine)
     except EOFError:

@@ -105,6 +105,7 @@ def test_libraries_stay_in_workers_whose_failure_costs_one_request(engine, tmp_p
     assert engine.stats_when(bool)["worker_bytes"] > 20_000_000
     mapped = Path(f"/proc/{engine.process.pid}/maps").read_text()
     assert not [name for name in ("onnxruntime", "PIL", "pillow") if name in mapped]
+    started[0].suspend()  # as if it were stuck in a library
     engine.process.kill()
     assert becomes(lambda: all(map(has_ended, started)))
 
