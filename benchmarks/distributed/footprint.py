@@ -37,7 +37,8 @@ def processes(device: LabDevice, part: str) -> list[psutil.Process]:
 
 def counters(device: LabDevice) -> Counters:
     def cpu_s(part: str) -> float:
-        return sum(sum(process.cpu_times()[:2]) for process in processes(device, part))
+        """This includes workers that have ended."""
+        return sum(sum(process.cpu_times()[:4]) for process in processes(device, part))
 
     lines = Path(f"/proc/{device.pids()['agent'][0]}/net/dev").read_text().splitlines()[2:]
     adapters = [line.partition(":")[2].split() for line in lines if line.split()[0] != "lo:"]
@@ -46,8 +47,8 @@ def counters(device: LabDevice) -> Counters:
 
 
 def memory_mb(device: Daemon) -> list[str]:
-    """Return the resident memory of the agent, of the engine and its workers besides the weights,
-    and of the weights. Mapped weights count only as far as they are resident."""
+    """Return the resident memory of the agent, of the engine besides the weights, and of the
+    weights. Mapped weights count only as far as they are resident."""
     status, children = device.wait(), device.children()
     stats, store = status["engine"]["stats"] or {}, status["agent"]["store_dir"]
     maps = (each for child in children for each in child.memory_maps())

@@ -159,9 +159,10 @@ class Daemon:
             self.sleep(self.poll_s)
         return status
 
-    def children(self) -> list[psutil.Process]:
+    def children(self, with_workers: bool = False) -> list[psutil.Process]:
+        """Return the engine and any job. The engine's workers come and go by themselves."""
         assert self.process is not None
-        return psutil.Process(self.process.pid).children(recursive=True)
+        return psutil.Process(self.process.pid).children(recursive=with_workers)
 
     def terminate(self, number: signal.Signals = signal.SIGTERM) -> None:
         """The device hands over what others need, unless they stop as well."""
@@ -181,7 +182,7 @@ class Daemon:
 
     def kill(self) -> None:
         """kill -9 of agent and engine."""
-        victims = self.children()
+        victims = self.children(with_workers=True)
         assert self.process is not None
         self.process.kill()
         for victim in victims:

@@ -262,7 +262,10 @@ class Chaos:
         pinning = (device for device in self.devices if _stats(device).get("guest_kv_bytes"))
         found = [f"{device.name} pins KV pages though nobody asks" for device in pinning]
         parts = [
-            (d, part, pid) for d in self.devices for part, ps in d.pids().items() for pid in ps
+            (d, part, pid)
+            for d in self.devices
+            for part in ("agent", "engine")
+            for pid in d.pids()[part]
         ]
         for device, part, pid in parts:
             now = _size(device, part, pid)

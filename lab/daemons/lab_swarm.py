@@ -25,6 +25,7 @@ from typing import Any, Self
 import psutil
 from msgspec.structs import replace
 
+from coeld.host.small_files import text
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.ipc.kernels import Kernels
 from lab.daemons import driver
@@ -66,6 +67,11 @@ def calibration(speed: float) -> bytes:
     return json.dumps({"depends_on": depends_on, "value": scaled.to_json()}).encode()
 
 
+def _parent(pid: int) -> int:
+    """Return 0 if the process has ended."""
+    return int([*text(f"/proc/{pid}/stat").rpartition(")")[2].split(), 0, 0][1])
+
+
 class LabDevice(Device):
     """The demo's device in a lab: only its address and how it is started and killed differ."""
 
@@ -92,13 +98,16 @@ class LabDevice(Device):
         return self.lab.start(self.name, argv, **popen)
 
     def pids(self) -> dict[str, list[int]]:
-        """Its processes: the agent, and what the agent started."""
+        """Its processes: the agent, what the agent started, and the engine's workers."""
         assert self.process is not None
         agent = self.process.pid
-        return {"agent": [agent], "engine": [p for p in self.lab.pids(self.name) if p != agent]}
+        others = [pid for pid in self.lab.pids(self.name) if pid != agent]
+        workers = [pid for pid in others if _parent(pid) in (0, *others)]
+        engines = [pid for pid in others if pid not in workers]
+        return {"agent": [agent], "engine": engines, "workers": workers}
 
     def signal(self, number: signal.Signals, *parts: str) -> None:
-        """To these parts, "agent" or "engine", or to both."""
+        """To these parts, "agent", "engine" or "workers", or to all."""
         pids = self.pids()
         for pid in [pid for part in parts or pids for pid in pids[part]]:
             with suppress(ProcessLookupError):

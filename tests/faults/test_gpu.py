@@ -45,16 +45,17 @@ def test_a_daemon_offers_its_gpu_and_outlives_it(tmp_path, tiny_store) -> None:
         text, on_gpu = answer(device)
         assert on_gpu
         device.wait(lambda status: status["engine"]["gpu"]["resident_bytes"])
-        (worker,) = psutil.Process(status["engine"]["pid"]).children()
+        workers = psutil.Process(status["engine"]["pid"]).children()
+        worker = min(workers, key=psutil.Process.create_time)  # a later one measures the kernels
         worker.kill()
         assert answer(device) == (text, False)
         status = device.wait(lambda status: not offer(status))
         assert (status["engine"]["gpu"]["state"], status["engine"]["restarts"]) == ("failed", 0)
         assert "the GPU is left out after a failure" in device.log
         device.wait(offer)
-        children = device.children()
+        children = device.children(with_workers=True)
         code, stop_s = device.stop()
-        assert (code, len(children)) == (0, 2)
+        assert (code, len(children) >= 2) == (0, True)
         assert stop_s < start_s / 2
         _gone, left = psutil.wait_procs(children, 20)
         assert all(each.status() == psutil.STATUS_ZOMBIE for each in left)

@@ -58,7 +58,7 @@ def test_over_wifi_an_empty_device_serves_soon_after_joining(
 
 def used(device: HomeDevice) -> Iterator[float]:
     """So far: seconds of a core by agent and by engine, bytes sent, bytes written."""
-    processes = [psutil.Process(pid) for pids in device.pids().values() for pid in pids]
+    processes = [psutil.Process(pid) for part in ("agent", "engine") for pid in device.pids()[part]]
     for process in processes:
         threads = Path(f"/proc/{process.pid}/task").glob("*/schedstat")
         yield sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
