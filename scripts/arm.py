@@ -1,76 +1,265 @@
-"""In a Debian arm64 root under qemu-user pip installs the wheel, and `coeld up` and `coeld ask`
-give the twelve tokens that this machine gives. Exit status 1 if they are others.
+"""Follows the manual on a virtual Raspberry Pi 5, and compares its answers with this machine's.
 
-The emulator is registered in namespaces of our own (Linux 6.7), so this machine stays as it is;
-older kernels use the one that qemu-user-static has registered for all.
+After each step, the text and the log probabilities of an answer must be exactly those of a daemon
+on this machine. The board has no network but a cable to this machine, so pip installs from a folder
+of wheels, and the model is a GGUF file. An import from floats is compared with a tiny model only,
+because the emulator needs over a minute to calibrate each layer of SmolLM2.
 """
 
+import json
 import os
+import re
+import shlex
 import shutil
 import subprocess
 import sys
-import tempfile
+import time
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
-from coeld.store.store import default_store
-from lab.daemons.driver import COELD
-from lab.installing import first_answer
-from lab.installing.machine import ROOT, download_wheels
+from gguf import GGMLQuantizationType
 
-NEEDED = {
-    "mmdebstrap": "mmdebstrap",
-    "qemu-aarch64-static": "qemu-user-static",
-    "aarch64-linux-gnu-gcc": "gcc-aarch64-linux-gnu",
+from coeld.store.manifest import parse_manifest
+from coeld.store.store import Store
+from lab.daemons.agents import Daemon, running, serving
+from lab.daemons.driver import COELD, MODEL
+from lab.installing import virtual_pi
+from lab.installing.machine import LOCK, ROOT, TRACES, download_wheels, next_wheel, until
+from lab.installing.virtual_pi import HOST_ADDRESS, CommandFailed, VirtualPi
+from lab.models.importing import import_file
+from lab.models.tiny_gguf import write_tiny_llama
+from lab.models.trained_files import write_smollm2
+from lab.network import namespaces
+
+FOLDER = ROOT / "build/arm"
+QUESTION = "Why is the sky blue?"
+REQUEST = {
+    "model": MODEL,
+    "messages": [{"role": "user", "content": QUESTION}],
+    "max_tokens": 8,
+    "temperature": 0,
+    "logprobs": True,
+    "top_logprobs": 5,
 }
-"""Programs, and their packages."""
-ENTER = """
-if mount -t binfmt_misc none "$0/binfmt"; then
-    cat /usr/lib/binfmt.d/qemu-aarch64.conf >"$0/binfmt/register"
-fi
-exec chroot "$0" "$@"
-"""
-PROCESSOR = "cortex-a76"
-"""The Raspberry Pi 5 has this processor."""
+PIP_CONF = "[global]\nno-index = true\nfind-links = /wheels\n[install]\ncompile = false\n"
+COMPILE = f"cp -rT /bytecode ~/.coeld/lib/python{virtual_pi.PYTHON}/site-packages"
+"""Stands in for pip's compilation, which is very slow in emulation."""
+NEXT_VERSION = "999.0"
+SSD_STORE = "/mnt/ssd/coeld"
+PART_MB = 103
+"""This budget holds about two thirds of the model."""
+DEADLINES = {
+    "engine": {"call_deadline_ms": 60_000, "patience_s": 600.0},
+    "swarm": {"heartbeat_ms": 3000, "silence_ms": 120_000, "suspicion_ms": 60_000},
+}
+WAIT_S = 1800.0
+Status = dict[str, Any]
 
 
-def make_debian(root: Path) -> None:
-    """Unpacked only, which takes no emulator; with wheels, model and question."""
-    options = "--quiet", "--variant=extract", "--architectures=arm64"
-    packages = "--include=base-files,python3-venv,libstdc++6"
-    subprocess.run(["mmdebstrap", *options, packages, "bookworm", root], check=True)
-    (root / "binfmt").mkdir()
-    download_wheels(root / "wheels", "aarch64")
-    shutil.copytree(default_store(), root / "store")
-    shutil.copy(first_answer.__file__, root)
+def manual(words: str) -> list[str]:
+    """Returns the block of commands in docs/installing.md that first has these words."""
+    blocks = re.findall(r"(?m)(?:^    .+\n)+", (ROOT / "docs/installing.md").read_text("utf-8"))
+    return [line.strip() for line in next(b for b in blocks if words in b).splitlines()]
 
 
-def inside(root: Path, *command: str) -> str:
-    """What it prints."""
-    print("arm64 $", *command, flush=True)
-    own = "unshare", "--map-root-user", "--pid", "--kill-child", f"--mount-proc={root}/proc"
-    environment = {"PATH": "/usr/sbin:/usr/bin", "HOME": "/root", "QEMU_CPU": PROCESSOR}
-    return subprocess.check_output(
-        [*own, "sh", "-c", ENTER, root, *command], env=environment, text=True
-    )
+def expect(found: object, wanted: object) -> None:
+    if found != wanted:
+        raise AssertionError(f"expected {wanted!r}, found {found!r}")
 
 
-def main() -> int:
-    if lacking := [package for program, package in NEEDED.items() if not shutil.which(program)]:
-        raise SystemExit(f"Something is missing: apt install {' '.join(lacking)}")
+def prediction(completion: dict[str, Any]) -> tuple[str, Any]:
+    (choice,) = completion["choices"]
+    return choice["message"]["content"], choice["logprobs"]["content"]
+
+
+def write_files(root: Path) -> None:
+    """Writes what the board finds on its card, besides Debian."""
+    download_wheels(root / "wheels", "aarch64", virtual_pi.PYTHON)
+    (root / "wheels/next").mkdir()
+    next_wheel(next(root.glob("wheels/coeld-*.whl")), root / "wheels/next", NEXT_VERSION, {})
+    write_smollm2(root / "smollm2.gguf", root.with_name("checkpoint"))
+    write_tiny_llama(root / "floats.gguf", kind=GGMLQuantizationType.F16)
+    for folder in "checkout/coeld", "etc":
+        (root / folder).mkdir(parents=True)
+    shutil.copy(LOCK, root / "checkout/coeld")
+    (root / "etc/pip.conf").write_text(PIP_CONF)
+
+
+class Check:
+    """The steps, each of which leaves the board ready for the next."""
+
+    def __init__(self, pi: VirtualPi, files: Path) -> None:
+        store = Store(pi.folder / "store")
+        self.float_import = import_file(store, files / "floats.gguf", "floats").hash
+        import_file(store, files / "smollm2.gguf", MODEL)
+        here = Daemon(pi.folder / "host", store.root, model={"name": MODEL})
+        here.set(memory={"budget_mb": 0}, engine={"threads": 1})
+        self.pi, self.here = pi, here
+        with running(here):
+            here.wait(serving)
+            self.wanted = prediction(here.request("POST", "/v1/chat/completions", REQUEST)[1])
+
+    def boot(self) -> None:
+        self.pi.power_on()
+        expect(self.pi.run("uname -m; getconf PAGESIZE").split(), ["aarch64", "16384"])
+        expect(self.pi.run("cat /sys/devices/system/node/online"), f"0-{virtual_pi.NODES - 1}")
+        expect("/dev/zram0" in self.pi.run("cat /proc/swaps"), True)
+        expect("memory" in self.pi.run("cat /sys/fs/cgroup/cgroup.controllers"), False)
+
+    def install(self) -> None:
+        self._configure()
+        self._install("/wheels/coeld-*.whl")
+
+    def add_model(self) -> None:
+        self.pi.run(f"sudo coeld model add /smollm2.gguf --name {MODEL}")
+        self._compare()
+        words = "--temperature=0", f"--max-tokens={REQUEST['max_tokens']}", QUESTION
+        expect(self.pi.run(f"coeld ask {shlex.join(words)}"), self.wanted[0].strip())
+
+    def import_floats(self) -> None:
+        self.pi.run("coeld model add /floats.gguf --name floats --store ~/store")
+        manifest = parse_manifest(self.pi.run("cat ~/store/models/floats.json"))
+        expect(manifest.hash, self.float_import)
+
+    def move_store(self) -> None:
+        self.pi.run("echo 'LABEL=ssd /mnt/ssd ext4 defaults 0 2' | sudo tee -a /etc/fstab")
+        self.pi.run("sudo systemctl daemon-reload; sudo mkdir /mnt/ssd; sudo mount /mnt/ssd")
+        self._configure(device={"store_dir": SSD_STORE})
+        for command in manual("mv -T"):
+            self.pi.run(command)
+        self._compare()
+        expect(self._status()["agent"]["store_dir"], SSD_STORE)
+
+    def reboot(self) -> None:
+        self.pi.reboot()
+        self._compare()
+
+    def upgrade(self) -> None:
+        device = self._status()["node"]["me"]
+        self._install("/wheels/next/coeld-*.whl")
+        self._compare()
+        status = self._status()
+        expect((status["versions"]["coeld"], status["node"]["me"]), (NEXT_VERSION, device))
+
+    def read_experts_from_disk(self) -> None:
+        memory = {"budget_mb": PART_MB, "narrow": False}
+        self._configure(device={"store_dir": SSD_STORE}, memory=memory)
+        self.pi.run("sudo systemctl restart coeld")
+        self._compare()
+        expect(self._status()["engine"]["stats"]["offload"]["read_bytes"] > 0, True)
+
+    def share_each_layer(self) -> None:
+        memory = {"budget_mb": PART_MB, "narrow": False, "offload": False}
+        swarm = DEADLINES["swarm"] | {"spans": False}
+        self._configure(device={"store_dir": SSD_STORE}, memory=memory, swarm=swarm)
+        self.pi.run("sudo systemctl restart coeld")
+        self.here.set(memory=memory, swarm=swarm, engine=DEADLINES["engine"])
+        self.here.set(network={"mqtt_port": None})
+        self.here.use_own_store()  # so that it fetches the weights from the board
+        with running(self.here):
+            self.here.wait()
+            invite = COELD, "invite", "--json", "--socket", self.here.socket
+            code = json.loads(subprocess.check_output(invite))["code"]
+            self.pi.run(f"sudo coeld join {code} --at {HOST_ADDRESS}")
+            self.here.wait(serving, WAIT_S)
+            usage = self._compare()["usage"]["x_coeld"]
+            expect(sorted(usage["devices"]), sorted([self.here.name, "raspberrypi"]))
+            expect(usage["wire"]["token_rows"] > 0, True)
+
+    def uninstall(self) -> None:
+        self.pi.run("sudo coeld service remove --purge")
+        expect(self.pi.run(f"sudo sh -c {shlex.quote(TRACES)}"), "")
+        self.pi.run(f"sudo test -f {SSD_STORE}/models/{MODEL}.json")
+
+    def _install(self, wheel: str) -> None:
+        """The card has the manual's Debian packages already, but for the compiler."""
+        _apt, pip, service = manual("pip install")
+        self.pi.run(f"cd /checkout; {pip.removesuffix('.')}{wheel}")
+        self.pi.run(COMPILE)
+        self.pi.run(service)
+        self.pi.log_out()  # the user has joined the group coeld
+
+    def _configure(self, **sections: dict[str, Any]) -> None:
+        lines = (
+            f"{section}.{key} = {json.dumps(value)}\n"
+            for section, values in (DEADLINES | sections).items()
+            for key, value in values.items()
+        )
+        text = shlex.quote("".join(lines))
+        self.pi.run(f"sudo mkdir -p /etc/coeld; echo {text} | sudo tee /etc/coeld/agent.toml")
+
+    def _curl(self, path: str, *options: str) -> Any:
+        """Asks as the user pi, whom the installation has allowed to."""
+        curl = "curl", "-sS", "--fail-with-body", "--unix-socket", "/run/coeld/coeld.sock"
+        return json.loads(self.pi.run(shlex.join([*curl, *options, f"http://localhost{path}"])))
+
+    def _status(self) -> Status:
+        return self._curl("/status")
+
+    def _is_serving(self) -> bool:
+        time.sleep(virtual_pi.POLL_S)
+        try:
+            return serving(self._status())
+        except CommandFailed:
+            return False
+
+    def _compare(self) -> dict[str, Any]:
+        until(self._is_serving, WAIT_S)
+        completion = self._curl("/v1/chat/completions", "--json", json.dumps(REQUEST))
+        expect(prediction(completion), self.wanted)
+        expect(self._status()["engine"]["restarts"], 0)
+        expect(self.pi.run("systemctl show --value -p NRestarts coeld"), "0")
+        return completion
+
+
+STEPS: tuple[Callable[[Check], None], ...] = (
+    Check.boot,
+    Check.install,
+    Check.add_model,
+    Check.import_floats,
+    Check.move_store,
+    Check.reboot,
+    Check.upgrade,
+    Check.read_experts_from_disk,
+    Check.share_each_layer,
+    Check.uninstall,
+)
+
+
+def follow(check: Check) -> None:
+    for step in STEPS:
+        began_s = time.monotonic()
+        print(f"{step.__name__.replace('_', ' ')} ... ", end="", flush=True)
+        try:
+            step(check)
+        except AssertionError:
+            print(f"failed. Disks and logs are in {FOLDER}.")
+            (FOLDER / "journal").write_text(check.pi.run("sudo journalctl"))
+            raise
+        print(f"{time.monotonic() - began_s:.0f} s")
+
+
+def main() -> None:
+    if lacking := [
+        package for name, package in virtual_pi.NEEDED.items() if not shutil.which(name)
+    ]:
+        sys.exit(f"Something is missing: apt install {' '.join(lacking)}")
     if os.geteuid():
-        raise SystemExit("Only root can make a Debian root: sudo scripts/arm")
-    (ROOT / "build").mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=ROOT / "build") as folder:
-        root = Path(folder, "arm64")
-        make_debian(root)
-        inside(root, "python3", "-m", "venv", "/coeld")
-        offline = "--no-index", "--find-links=/wheels"
-        inside(root, "/coeld/bin/pip", "install", "--no-compile", *offline, "coeld")
-        there = inside(root, "python3", "/first_answer.py", "/coeld/bin/coeld", "/store")
-    here = first_answer.first_answer(COELD, default_store())
-    print(f"arm64: {there!r}\nhere:  {here!r}\n{'the same' if there == here else 'NOT THE SAME'}")
-    return int(there != here)
+        sys.exit("Only root can make a Debian root: sudo scripts/arm")
+    os.umask(0o022)
+    shutil.rmtree(FOLDER, ignore_errors=True)
+    write_files(FOLDER / "files")
+    pi = VirtualPi(FOLDER)
+    pi.write_disks(FOLDER / "files")
+    with namespaces.inside(namespaces.make()):
+        try:
+            follow(Check(pi, FOLDER / "files"))
+        finally:
+            pi.power_off()
+    shutil.rmtree(FOLDER)
+    print("The virtual Pi has answered like this machine after every step.")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -20,6 +20,7 @@ ROOT = Path(__file__).resolve().parents[1]
 REPORT_S = 60
 ARM = "gcc-aarch64-linux-gnu libc6-dev-arm64-cross"
 CONTAINERS = "podman runc mmdebstrap iproute2"
+VIRTUAL_PI = "mmdebstrap qemu-system-arm kmod cpio e2fsprogs openssh-client iproute2"
 WITH_DAEMONS = "api", "broker", "clients", "promises", "faults", "netlab", "installed"
 
 
@@ -50,7 +51,7 @@ STEPS = {
     "parity": Step("scripts/goldens --check"),
     "onnxruntime": Step("scripts/demo --backend onnxruntime"),
     "package": Step("scripts/package", ARM),
-    "arm": Step("scripts/arm", f"{ARM} mmdebstrap qemu-user-static", root=True),
+    "arm": Step("scripts/arm", f"{ARM} {VIRTUAL_PI}", root=True, disk_gb=6),
     "homes": Step("scripts/homes", CONTAINERS, root=True, disk_gb=10),
     "faults": Step("scripts/faults", "iproute2 mosquitto", root=True),
     "rehearsal": Step("scripts/rehearsal", root=True, memory_gb=22, disk_gb=49),

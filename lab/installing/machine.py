@@ -23,6 +23,7 @@ TOOLS = {
     "venv": "python3-venv",
     "gcc": "gcc,libc6-dev",
     "sshd": f"{BOARD},keepalived",
+    "pi": "python3-venv,libstdc++6,sudo,curl,openssh-server,udev,kmod,systemd-zram-generator",
     "desktop": f"{BOARD},git,network-manager",
 }
 HIERARCHIES = [Path("/sys/fs/cgroup", name) for name in ("", "systemd", "unified")]

@@ -4,7 +4,6 @@ The file in bfloat16 is written here, because llama.cpp's converter needs torch.
 are kept: one in an IQ type takes 7 to 22 CPU-minutes.
 """
 
-import json
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -12,11 +11,10 @@ from typing import Any, NamedTuple
 
 import gguf
 import numpy as np
-from huggingface_hub import snapshot_download
 
 from coeld.importing.encoders.encoder_import import open_local
-from coeld.importing.sources.catalogue import lookup
 from lab.models.tiny_files import add_key
+from lab.models.trained_files import download, vocabulary_keys
 
 CALIBRATION_BYTES = 20_000
 """The importance matrix comes from two chunks of 512 tokens, so far from the end of a text."""
@@ -80,17 +78,15 @@ def _run(*words: object) -> None:
 
 
 def _write(path: Path, cut: Cut) -> None:
-    repository, commit = lookup("granite-3.1-1b-a400m").source.removeprefix("hf:").split("@")
-    folder = path.with_name("checkpoint")
-    files = ["*.json", "*.safetensors"]
-    snapshot_download(repository, revision=commit, local_dir=folder, allow_patterns=files)
+    download("granite-3.1-1b-a400m", folder := path.with_name("checkpoint"))
     source, writer = open_local(folder), gguf.GGUFWriter(path, "granitemoe")
     for key, name in KEYS.items():
         add_key(writer, f"granitemoe.{key}", source.config[name])
     writer.add_block_count(cut.layers)
     writer.add_expert_count(cut.experts)
     writer.add_expert_used_count(min(TOP_K, cut.experts // 2))
-    _add_vocabulary(writer, folder)
+    for key, value in vocabulary_keys(folder, "refact").items():
+        add_key(writer, key, value)
     for name, bits in _tensors(source, cut).items():
         if bits.ndim == 1 or name.endswith("_inp"):
             writer.add_tensor(f"{name}.weight", (bits.astype("<u4") << 16).view("<f4"))
@@ -133,26 +129,3 @@ def _tensors(source: Any, cut: Cut) -> dict[str, np.ndarray]:
         }
         found |= {f"blk.{layer}.{name}": bits for name, bits in tensors.items()}
     return found
-
-
-def _add_vocabulary(writer: gguf.GGUFWriter, folder: Path) -> None:
-    tokenizer, config = (
-        json.loads((folder / name).read_text())
-        for name in ("tokenizer.json", "tokenizer_config.json")
-    )
-    types, tokens = gguf.TokenType, {}
-    for text, number in tokenizer["model"]["vocab"].items():
-        tokens[number] = text, types.NORMAL
-    for each in tokenizer["added_tokens"]:
-        kind = types.CONTROL if each["special"] else types.USER_DEFINED
-        tokens[each["id"]] = each["content"], kind
-    merges = tokenizer["model"]["merges"]
-    writer.add_tokenizer_model("gpt2")
-    writer.add_tokenizer_pre("refact")
-    writer.add_token_list([tokens[number][0] for number in range(len(tokens))])
-    writer.add_token_types([tokens[number][1] for number in range(len(tokens))])
-    writer.add_token_merges([each if isinstance(each, str) else " ".join(each) for each in merges])
-    writer.add_bos_token_id(0)
-    writer.add_eos_token_id(0)
-    writer.add_add_bos_token(False)
-    writer.add_chat_template(config["chat_template"])

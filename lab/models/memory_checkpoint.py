@@ -136,9 +136,9 @@ PARTS = {"gate_proj": "gate", "up_proj": "up", "down_proj": "down"} | {
 }
 
 
-def gguf_spelling(name: str) -> MemoryCheckpoint:
-    """Returns a tiny checkpoint as llama.cpp's conversion would write it."""
-    original = huggingface(name)
+def gguf_spelling(name: str, original: MemoryCheckpoint | None = None) -> MemoryCheckpoint:
+    """Returns a family's checkpoint, by default the tiny one, as llama.cpp would convert it."""
+    original = original or huggingface(name)
     config, architecture = original.config, ARCHITECTURES[name]
     keys = {
         f"{architecture}.{KEYS[key]}": value
