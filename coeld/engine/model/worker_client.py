@@ -188,6 +188,9 @@ class OnDemandWorker:
                     f"The {self._name} has failed: {exc}. Other requests go on. Ask again; if that "
                     "fails too, send less, and see whether `dmesg` shows a lack of memory."
                 ) from exc
+            except MemoryError:  # a part of the reply may be unread
+                self._close()
+                raise
             finally:
                 self._idle_from_s = time.monotonic()
 

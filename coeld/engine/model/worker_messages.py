@@ -63,7 +63,7 @@ class PackedArray(WorkerMessage, frozen=True):
 
 
 class TextSetup(WorkerMessage, frozen=True):
-    store_dir: str
+    store_dir: bytes
     threads: int
 
 
@@ -97,7 +97,7 @@ TextRequest = UseEncoders | EncodeText
 
 
 class ImageSetup(WorkerMessage, frozen=True):
-    store_dir: str
+    store_dir: bytes
     threads: int
 
 

@@ -34,7 +34,7 @@ class TextEncoders:
     def __init__(self, store: Store, send: SendEvent, activity: Activity) -> None:
         self._store = store
         self._worker = OnDemandWorker(
-            "worker for embeddings", lambda: TextSetup(str(store.root), thread_count()), math.inf
+            "worker for embeddings", lambda: TextSetup(bytes(store.root), thread_count()), math.inf
         )
         self._open: dict[str, EncoderManifest] = {}
         self._in_use: list[EncoderManifest] = []

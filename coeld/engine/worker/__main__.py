@@ -61,10 +61,14 @@ def _serve(engine: socket.socket) -> None:
     handle, decoder = _job(Decoder(Setup).decode(read_frame(read)))
     engine.sendall(framed((None, None)))
     while True:
-        try:
-            engine.sendall(framed((None, handle(decoder.decode(read_frame(read))))))
-        except (CoeldError, MemoryError) as exc:
-            engine.sendall(framed((Failure.of(exc), None)))
+        engine.sendall(_reply(handle, decoder.decode(read_frame(read))))
+
+
+def _reply(handle: Callable[[Any], object], request: object) -> bytearray:
+    try:
+        return framed((None, handle(request)))
+    except (CoeldError, MemoryError) as exc:
+        return framed((Failure.of(exc), None))
 
 
 def main(socket_fd: int) -> None:

@@ -3,6 +3,7 @@
 The encoder's weights are used where they are mapped, so the kernel can reclaim them while it idles.
 """
 
+import os
 from functools import partial
 from pathlib import Path
 from typing import assert_never
@@ -32,7 +33,7 @@ class ImageWorker:
 
     def __init__(self, setup: ImageSetup) -> None:
         start_pool(setup.threads)
-        self._store = Store(Path(setup.store_dir))
+        self._store = Store(Path(os.fsdecode(setup.store_dir)))
         self._open: tuple[Vision, ort.InferenceSession] | None = None
         self._run = ort.RunOptions()
         """Frees the arena after each tile. Without an arena, activations fragment the heap."""

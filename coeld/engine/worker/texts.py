@@ -1,5 +1,6 @@
 """Holds the open embedding models and rerankers, for coeld.engine.serving.text_encoders."""
 
+import os
 from pathlib import Path
 
 from coeld.engine.model.worker_messages import (
@@ -21,7 +22,7 @@ class TextWorker:
 
     def __init__(self, setup: TextSetup) -> None:
         start_pool(setup.threads)
-        self._store = Store(Path(setup.store_dir))
+        self._store = Store(Path(os.fsdecode(setup.store_dir)))
         self._open: dict[str, Encoder] = {}
 
     def handle(self, request: TextRequest) -> EncodedText | None:

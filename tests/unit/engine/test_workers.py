@@ -128,7 +128,7 @@ def test_text_encoders_share_a_worker_that_ends_with_the_last(engine) -> None:
 
 @pytest.fixture
 def worker(store) -> Iterator[OnDemandWorker]:
-    made = OnDemandWorker("worker", lambda: ImageSetup(str(store.root), 1))
+    made = OnDemandWorker("worker", lambda: ImageSetup(bytes(store.root), 1))
     made.call(MeasureImage(IMAGES[0]), tuple[int, int])
     yield made
     made.end()

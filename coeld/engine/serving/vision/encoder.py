@@ -35,7 +35,7 @@ class VisionEncoder:
     def __init__(self, store: Store) -> None:
         self._store, self._lock = store, threading.Lock()
         self.worker = OnDemandWorker(
-            "worker for images", lambda: ImageSetup(str(store.root), thread_count())
+            "worker for images", lambda: ImageSetup(bytes(store.root), thread_count())
         )
         """This also decodes the images."""
         self._verified: Vision | None = None
