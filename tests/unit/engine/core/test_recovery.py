@@ -62,7 +62,7 @@ def test_the_wait_begins_anew_whenever_the_swarm_comes_further_and_has_an_end(
     lacking, monkeypatch, moves_s: int, ends_s: int
 ) -> None:
     clock = SimpleNamespace(waited_s=0, monotonic=lambda: 1e9 + clock.waited_s)
-    for module in ("engine.scheduler", "engine.distributed.board"):
+    for module in ("engine.core.scheduler", "engine.parallel.transport.board"):
         monkeypatch.setattr(f"coeld.{module}.time", clock)
 
     def a_second_passes() -> None:
