@@ -47,7 +47,7 @@ class EngineSettings(Struct, frozen=True):
     speculation: Literal["auto", "ngram", "off"] = "auto"
     """Verify several drafted tokens in one pass, while that is faster. The text is the same.
     "ngram" drafts where an answer repeats its prompt or itself; "auto" also with the model's draft
-    head, if it has one and memory.budget_mb has room for it."""
+    head, if it has one and the devices that compute it have room in memory.budget_mb."""
     backend: Backend = "native"
     """What computes the experts: coeld's own kernels, or ONNX Runtime, which is slower, takes more
     memory, and gives slightly different answers."""

@@ -28,6 +28,8 @@ that are normed afterwards have finer steps."""
 SCORE_PERCENT: Final = {16: 270, 8: 92}
 """By the KV cache's bits, 100 multiply-adds in attention cost as much as this many with weights.
 These are estimates for a Cortex-A76 (benchmarks/README.md)."""
+DRAFT_VOCABULARY_MIN: Final = 32_768
+"""A draft head reads at least this many rows of the LM head (coeld.engine.core.drafter)."""
 STATES_PER_REQUEST: Final = 2
 """Recurrent layers keep the live state and its latest checkpoint."""
 ENGINE_BYTES: Final = 60_000_000
@@ -295,6 +297,16 @@ class ModelDemand:
     @property
     def all_lots(self) -> LotSet:
         return (1 << self.layers * self.experts) - 1
+
+    def last_layer(self, lots: LotSet) -> LotSet:
+        """Return those of the last layer, counted from its first."""
+        return lots >> (self.layers - 1) * self.experts
+
+    def draft_share_bytes(self, lots: LotSet) -> int:
+        """Return the memory for the draft head on a device that computes these lots: the same part
+        as of the last layer, and a projection of 2 H² weights in 8 bits."""
+        whole, count = self.draft_head_bytes, self.last_layer(lots).bit_count()
+        return count and min(whole, whole * count // self.experts + 2 * self.hidden**2)
 
     @cached_property
     def slack_bytes(self) -> int:

@@ -6,6 +6,9 @@ model's embedding and LM head. With several residual streams it reads those befo
 and projects each with the embedding.
 """
 
+import hashlib
+
+from coeld.sizing.lot_sets import LotSet, members
 from coeld.store.shape import BlobRef, Record, Shape, tensor_bytes
 
 
@@ -23,6 +26,22 @@ class DraftHead(Record, frozen=True):
 
     def blobs(self) -> list[BlobRef]:
         return [self.projection, self.trunk, *self.experts]
+
+    def lots(self, experts: int, last: LotSet) -> LotSet:
+        """Returns the head's lots on a device that has `last` of the `experts` lots of the model's
+        last layer. That is the same part of both, although they may be sliced differently."""
+        count = self.shape.experts
+        return sum((last >> at * experts // count & 1) << at for at in range(count))
+
+    def blobs_for(self, experts: int, last: LotSet) -> list[BlobRef]:
+        """Returns the blobs that such a device needs."""
+        own = members(self.lots(experts, last), self.shape.experts)
+        return [self.projection, self.trunk, *(self.experts[lot.expert] for lot in own)]
+
+    @property
+    def digest(self) -> str:
+        """Identifies its weights, which the model's hash leaves out."""
+        return hashlib.sha256("".join(ref.sha256 for ref in self.blobs()).encode()).hexdigest()
 
     @property
     def bytes(self) -> int:

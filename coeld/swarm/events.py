@@ -157,6 +157,9 @@ class Answered(SlotEvent, frozen=True):
     """Decode took this long per token, if nothing disturbed it. Otherwise this is 0."""
     context_tokens: int = 0
     """That was measured with this mean context."""
+    draft_right_percent: int = 0
+    draft_gain_percent: int = 0
+    """`MeasuredDecode` explains these two."""
 
 
 class BackendChosen(SlotEvent, frozen=True):
@@ -181,6 +184,13 @@ class TableChecked(SlotEvent, frozen=True):
 
     model: ModelHash
     holding: TableHolding
+
+
+class DraftHeadFound(SlotEvent, frozen=True):
+    """The model with this hash has got a draft head of this size since it was opened."""
+
+    model: ModelHash
+    size_bytes: int
 
 
 class PruningReported(SlotEvent, frozen=True):

@@ -17,6 +17,7 @@ from coeld.wire.offer import Offer
 from coeld.wire.records import DeviceRecord, Status
 from coeld.wire.rollout import Versions
 from coeld.wire.status_node import (
+    DraftStatus,
     GpuOfferStatus,
     MemberState,
     MemberStatus,
@@ -74,10 +75,13 @@ def token_time(slot: Slot) -> TokenTimeStatus | None:
     """Compare the swarm's latest time per token with the prediction."""
     if (predicted_us := predicted_token_us(slot)) is None:
         return None
-    measured_us = swarm.decode.token_us if (swarm := slot.swarm) and swarm.decode else None
-    off = predicted_us / measured_us - 1 if measured_us else None
-    error_percent = None if off is None else round(100 * off, 1)
-    return TokenTimeStatus(predicted_us, measured_us, error_percent)
+    if (decode := swarm.decode if (swarm := slot.swarm) else None) is None:
+        return TokenTimeStatus(predicted_us, None, None)
+    error_percent = round(100 * (predicted_us / max(1, decode.plain_token_us) - 1), 1)
+    drafts = DraftStatus(decode.draft_right_percent / 100, decode.draft_gain_percent / 100)
+    return TokenTimeStatus(
+        predicted_us, decode.token_us, error_percent, drafts if drafts.gain else None
+    )
 
 
 def predicted_token_us(slot: Slot) -> int | None:

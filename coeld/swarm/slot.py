@@ -4,6 +4,7 @@ A slot sees each device as an `Offer`, as if its model were the only one. Deploy
 layout, update carries it out, and the slot advertises the outcome in its `ModelRecord`.
 """
 
+from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -15,6 +16,7 @@ from coeld.swarm.deployment.auction import Auction, BidderState, Round
 from coeld.swarm.deployment.slow_holders import changed_works, left_out
 from coeld.swarm.events import (
     Answered,
+    DraftHeadFound,
     Drained,
     Effect,
     EndRequests,
@@ -377,6 +379,8 @@ class Slot:
                 self.advertise(updated(self.record, miss_exponent=round(found, 1)), urgent=False)
             case TableChecked(model, holding) if model == self.record.hash:
                 self.advertise(updated(self.record, table=holding))
+            case DraftHeadFound(model, size_bytes) if self.placement and model == self.record.hash:
+                self.placement.demand = replace(self.placement.demand, draft_head_bytes=size_bytes)
             case PruningReported(state) if self.placement:
                 self.advertise(updated(self.record, pruning=state), urgent=bool(state.schedules))
             case ProtectionReported(lacks_kv_copies, spill_fault, offloads):
@@ -436,7 +440,7 @@ class Slot:
             return
         route = route_of(swarm, layout, state.switchover.failover.absent)
         found = predict(swarm, layout, route, answer.context_tokens)
-        if found and (new := state.decode_meter.add(answer.token_us, found.token_us, swarm.decode)):
+        if found and (new := state.decode_meter.add(answer, found.token_us, swarm.decode)):
             self.advertise(updated(self.record, decode=new), urgent=False)
 
     def _end_period(self, swarm: Swarm, now: float) -> None:
@@ -453,6 +457,7 @@ def _route_table(state: Placement, swarm: Swarm) -> RouteTable:
         node: from_bytes(offer.model.table.held) for node, offer in offers if offer.model.table
     }
     budget_bytes = max(1, swarm.me.budget_bytes) if swarm.me.device.offload_bytes else 0
+    drafting = state.demand.last_layer(state.holdings.draft_head)
     return RouteTable(
         state.demand.model,
         state.switchover.layout,
@@ -460,7 +465,7 @@ def _route_table(state: Placement, swarm: Swarm) -> RouteTable:
         state.switchover.failover.absent,
         state.auction.missing_bytes,
         budget_bytes,
-        state.holdings.draft_head,
+        drafting if state.demand.draft_head_bytes else None,
         ngram_parts,
         swarm.schedules,
         upcoming=state.switchover.next.primary if state.switchover.next else (),

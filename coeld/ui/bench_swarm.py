@@ -24,6 +24,8 @@ from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from coeld.ui.arguments import threads_of
 from coeld.ui.client import socket_of
+from coeld.ui.render.overview import drafts_text
+from coeld.wire.workload import draft_outcome
 
 Json = dict[str, Any]
 SPEEDS: Final = "prefill_tokens_per_s", "decode_tokens_per_s"
@@ -89,6 +91,8 @@ def _answer(args: Namespace, number: int) -> dict[str, float]:
         "prefill_tokens_per_s": size / usage["prefill_s"],
         "decode_tokens_per_s": args.gen_tokens / usage["decode_s"],
     }
+    acceptance, gain = draft_outcome(usage["decode_split"], usage["decode_s"])
+    figures |= {"draft_acceptance": acceptance, "draft_gain": gain}
     for name, seconds in split_s(usage, "decode").items():
         figures[f"{name}_ms"] = 1000 * seconds / args.gen_tokens
     return figures
@@ -136,6 +140,7 @@ def _markdown(report: Json) -> str:
         f"A decoded token in the swarm, in ms: compute {swarm['compute_ms']}, "
         f"waiting for peers {swarm['waiting_ms']}, network {swarm['network_ms']}, "
         f"overhead {swarm['overhead_ms']}.",
+        *_drafts(swarm),
         *describe_wait(report["all_reduce_wait"]),
         "",
         "```json",
@@ -143,6 +148,13 @@ def _markdown(report: Json) -> str:
         "```",
     ]
     return "\n".join(lines)
+
+
+def _drafts(swarm: Json) -> list[str]:
+    if not swarm["draft_gain"]:
+        return []
+    outcome = drafts_text(swarm["draft_acceptance"], swarm["draft_gain"])
+    return [f"In the swarm, {outcome}. The other decode speeds are without drafts."]
 
 
 def describe_wait(wait: Json | None) -> list[str]:

@@ -87,6 +87,7 @@ class Installed(Struct, frozen=True, array_like=True):
     licence: Label = ""
     hidden: Counter = 0
     """This is a chat model's hidden size."""
+    has_draft_head: bool = False
 
     @property
     def kind(self) -> str:

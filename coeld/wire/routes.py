@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from coeld.ids import ModelHash, NodeId
+from coeld.sizing.lot_sets import LotSet
 from coeld.wire.layout import Blocks, Layout
 from coeld.wire.pruning import Schedules
 
@@ -34,8 +35,9 @@ class RouteTable(Struct, frozen=True):
     """The swarm lacks this much memory for any layout."""
     budget_bytes: int = 0
     """The device offloads experts beyond this many bytes of weights; 0 means that it never does."""
-    draft_head: bool = False
-    """This device's budget has room set aside for the model's draft head."""
+    draft_head: LotSet | None = None
+    """This device has room for the part of the draft head that goes with these lots of the last
+    layer (`ModelDemand.last_layer`). It is None for a model without a head."""
     table_parts: Mapping[NodeId, int] = {}
     """Has a bit for each part of the model's n-gram table that a device has on its disk."""
     schedules: Schedules = ()

@@ -201,9 +201,20 @@ class NodeStatus(Struct, kw_only=True):
         return next(member for member in self.members if member.node == self.me)
 
 
+class DraftStatus(Struct):
+    """Describes the drafts of the answer that was timed."""
+
+    acceptance: float
+    """This part of the drafted tokens was right, of those that followed only right ones."""
+    gain: float
+    """It decoded this many times as fast as it would have without drafts."""
+
+
 class TokenTimeStatus(Struct):
     """Compares a lone request's time per token with the node's prediction, as `engine.token`."""
 
     predicted_us: int | None
     measured_us: int | None
     error_percent: float | None
+    """Like the prediction, it leaves drafts out."""
+    drafts: DraftStatus | None = None

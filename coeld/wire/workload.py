@@ -1,5 +1,6 @@
 """Describes how a model is used, in counts and times. It holds no text."""
 
+from collections.abc import Mapping
 from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta
@@ -44,7 +45,25 @@ class MeasuredDecode(NamedTuple):
     """The highest in the swarm is the latest."""
     token_us: Counter
     time_percent: Counter
-    """The last few such answers took this part of their predicted time."""
+    """The last few such answers took this part of their predicted time, apart from drafts."""
+    draft_right_percent: Counter = 0
+    """This part of its drafted tokens was right, of those that followed only right ones."""
+    draft_gain_percent: Counter = 0
+    """It had this part of its speed without drafts; 0 if it had none."""
+
+    @property
+    def plain_token_us(self) -> int:
+        """Return what a token would have taken without drafts."""
+        return self.token_us * (self.draft_gain_percent or 100) // 100
+
+
+def draft_outcome(decode_split: Mapping[str, float], decode_s: float) -> tuple[float, float]:
+    """Return the acceptance and the gain of an answer's drafts, or zeros if it had none."""
+    accepted = decode_split.get("accepted_tokens", 0)
+    judged = accepted + decode_split.get("rejected_drafts", 0)
+    if not (judged and decode_s):
+        return 0.0, 0.0
+    return accepted / judged, max(0.01, 1 + decode_split.get("draft_saved_s", 0) / decode_s)
 
 
 RATE_MAX: Final = 2**40

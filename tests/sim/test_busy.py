@@ -153,6 +153,17 @@ def test_every_member_knows_the_latest_measured_speed():
             assert node.status().routes.decode_time_percent == 100 * factor
 
 
+def test_every_member_knows_the_gain_of_drafts_and_corrects_no_prediction_by_it():
+    world = swarm_of(3, 1.3, WIFI)
+    token_us = predicted_token_us((device := world.up()[0]).node.slots[0]) // 2
+    world.feed(device, Answered(10, 50, 5.0, token_us, 0, 80, 200))
+    world.run(130)
+    for node in world.nodes():
+        found = token_time(node.slots[0])
+        assert (found.measured_us, found.drafts.acceptance, found.drafts.gain) == (token_us, 0.8, 2)
+        assert node.status().routes.decode_time_percent == 100
+
+
 def test_requests_beyond_requests_max_are_priced_as_waiting():
     device = swarm_of(1, 1.3, requests_max=2).up()[0]
     model = CostModel(fleet_of(granite(), device.node.slots[0].swarm.present))

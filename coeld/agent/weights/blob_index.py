@@ -20,9 +20,10 @@ class BlobIndex:
         self.lots: dict[str, list[Lot]] = {}
         """Lists the lots whose weights each blob holds, by the blob's sha256."""
 
-    async def use(self, model: ModelDemand) -> Manifest:
-        """Index `model`, unless that is done. Raises ModelError if its manifest is unreadable."""
-        if self.manifest is None or self._model != model:
+    async def use(self, model: ModelDemand, again: bool = False) -> Manifest:
+        """Index `model`, unless that is done and not wanted `again`. Raises ModelError if its
+        manifest is unreadable."""
+        if again or self.manifest is None or self._model != model:
             self.manifest = await asyncio.to_thread(self._store.version, model.name, model.model)
             self._model = model
             self.lots = {}

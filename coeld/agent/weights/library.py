@@ -280,5 +280,6 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
         family=manifest.shape.family[:LABEL_CHARS_MAX],
         licence=manifest.licence[:LABEL_CHARS_MAX],
         hidden=manifest.shape.hidden,
+        has_draft_head=manifest.draft_head is not None,
         replaces=manifest.replaces,
     )

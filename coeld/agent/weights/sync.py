@@ -7,8 +7,9 @@ others have. So one device imports a model and the others get it. Once it is ope
    tried again or taken over by another device.
 2. Deleting what exceeds the disk's budget (`disk_budget.py`).
 3. A newer version (`upgrade.py`).
-4. Parts of the open model's n-gram table, if it has one (`table_sync.py`).
-5. The rest of the open model, while the disk has room to spare. A device that dies then takes no
+4. Its share of the open model's draft head, if any member has one (`draft_head_sync.py`).
+5. Parts of the open model's n-gram table, if it has one (`table_sync.py`).
+6. The rest of the open model, while the disk has room to spare. A device that dies then takes no
    weights with it, and a lot that moves is there already. The order is random, so that disks too
    small for all of it hold different parts.
 """
@@ -27,6 +28,7 @@ from coeld.agent.weights.adoption import adopt
 from coeld.agent.weights.blob_index import BlobIndex
 from coeld.agent.weights.disk_budget import DiskBudget
 from coeld.agent.weights.downloader import Downloader, Releases
+from coeld.agent.weights.draft_head_sync import DraftHeadSync, HeadSources
 from coeld.agent.weights.rate import Rate
 from coeld.agent.weights.table_sync import TableSync
 from coeld.agent.weights.upgrade import Upgrader
@@ -63,7 +65,12 @@ class _SyncJob(Enum):
     FIND_MODEL = auto()
     COLLECT = auto()
     UPGRADE = auto()
+    DRAFT_HEAD = auto()
     COPY = auto()
+
+
+_OPTIONAL_JOBS: Final = _SyncJob.COLLECT, _SyncJob.DRAFT_HEAD, _SyncJob.COPY
+"""These scan the store, and nothing waits for them."""
 
 
 @dataclass(slots=True)
@@ -95,6 +102,7 @@ class ModelSync:
         wanted: Callable[[], Wanted],
         load: Callable[[Sequence[Lot], LotForm], None],
         emit: Callable[[SlotEvent], None],
+        head_sources: HeadSources = lambda _model: [],
     ) -> None:
         """`disk_bytes` configures the DiskBudget. `holders` lists the versions on
         other devices' disks, and `releases` those that are complete."""
@@ -119,6 +127,7 @@ class ModelSync:
         )
         self._upgrader = Upgrader(store, self._downloader, releases, wanted, emit)
         self._table = TableSync(store, self._downloader, self.budget)
+        self._draft_head = DraftHeadSync(store, self._index, self._downloader, head_sources, emit)
 
     @property
     def fetching(self) -> str:
@@ -264,7 +273,7 @@ class ModelSync:
 
     async def _background_step(self, opened: ModelDemand) -> bool:
         """Run the most urgent job that has something to do. Returns False if none has."""
-        for job in _SyncJob.COLLECT, _SyncJob.UPGRADE, _SyncJob.COPY:
+        for job in _SyncJob.COLLECT, _SyncJob.UPGRADE, _SyncJob.DRAFT_HEAD, _SyncJob.COPY:
             if await self._attempt(job, opened):
                 return True
         return False
@@ -285,7 +294,7 @@ class ModelSync:
             return False
         state.error = ""
         state.succeeded_at_s = now
-        if not progressed and job in (_SyncJob.COLLECT, _SyncJob.COPY):  # these scan the store
+        if not progressed and job in _OPTIONAL_JOBS:
             state.due_at_s = now + COLLECT_S
         return progressed
 
@@ -300,13 +309,15 @@ class ModelSync:
             return False
         if job is _SyncJob.UPGRADE:
             return await self._upgrader.step(opened)
+        if job is _SyncJob.DRAFT_HEAD:
+            return await self._draft_head.step(opened, self._wanted)
         return await self._copy(opened)
 
     def _report_failure(
         self, job: _SyncJob, opened: ModelDemand | None, error: str, lasting: bool
     ) -> None:
         """Log each new error, and notify the node of a lasting one."""
-        if job in (_SyncJob.COLLECT, _SyncJob.COPY):  # nothing waits for these
+        if job in _OPTIONAL_JOBS:
             return
         if lasting and opened:
             self._upgrader.report_failure(opened)

@@ -12,6 +12,7 @@ from coeld.agent.weights.rate import rate_for
 from coeld.agent.weights.sync import ModelSync
 from coeld.ids import NodeId
 from coeld.settings.config import Config
+from coeld.sizing.facts import ModelDemand
 from coeld.swarm.node import Node
 from coeld.wire.demand import Installed
 from coeld.wire.records import DeviceRecord, Release
@@ -97,6 +98,14 @@ class Transfers:
             if served and release <= served.release
         ]
 
+    def _head_sources(self, model: ModelDemand) -> list[HttpPeer]:
+        others = [record for record in self._node.perception.present()[1:] if record.blob_port]
+        return [
+            self._peer(record)
+            for record in others
+            if any(m.has_draft_head and m.release.model == model.model for m in record.installed)
+        ]
+
     def _new_sync(self, client: ModelClient) -> ModelSync:
         return ModelSync(
             client.store,
@@ -108,4 +117,5 @@ class Transfers:
             lambda: self._node.slots[client.index].wanted_on_disk(),
             client.load,
             client.emit,
+            self._head_sources,
         )

@@ -236,6 +236,7 @@ class Request:
             if reason := self._emit(token):
                 return reason
             if token != drafted:
+                self.stats.rejected_drafts += drafted is not None
                 break
             self.stats.accepted_tokens += 1
             self.scheduled = self.computed = self.reached = self.computed + 1

@@ -61,6 +61,12 @@ class RequestStats:
     """This many of the tokens that it has sent into the pipeline were pruned."""
     drafted_tokens: int = 0
     accepted_tokens: int = 0
+    rejected_drafts: int = 0
+    """This many drafts have ended at a wrong token."""
+    draft_s: float = 0.0
+    """Predicting and verifying drafts has added this much to the time of its passes."""
+    plain_pass_s: float = 0.0
+    """A pass without a draft took this long when the last one was verified."""
     prefill_s: float = 0.0
     """The batches with its prompt took this long."""
     pace: PrefillPace | None = None
@@ -79,6 +85,21 @@ class RequestStats:
         count = len(segment.keys)
         self.computed_tokens += count
         self.computed_prompt_tokens += min(count, max(0, prompt_tokens - segment.position))
+
+    def count_verifying(self, took_s: float, plain_pass_s: float) -> None:
+        """Add a pass with a draft. `plain_pass_s` is 0 if it has not been measured."""
+        if plain_pass_s:
+            self.draft_s += took_s - plain_pass_s
+            self.plain_pass_s = plain_pass_s
+
+    def drafts(self) -> dict[str, float]:
+        """Describe its drafts, for `decode_split`. The time that they saved may be negative."""
+        return {
+            "drafted_tokens": self.drafted_tokens,
+            "accepted_tokens": self.accepted_tokens,
+            "rejected_drafts": self.rejected_drafts,
+            "draft_saved_s": round(self.accepted_tokens * self.plain_pass_s - self.draft_s, 6),
+        }
 
     def count_rows(self, usage: Usage, segment: int) -> None:
         """Add the counts of one segment of a batch."""

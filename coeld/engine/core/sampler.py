@@ -7,7 +7,7 @@ matter. With `temperature_last`, the order is llama.cpp's.
 """
 
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple, Protocol
 
@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
 from coeld.engine.core.repetition import REPEATED_TOKENS, RepetitionGuard
-from coeld.engine.model.batch import DRAFT_TOKENS_MAX
+from coeld.engine.model.batch import DRAFT_CANDIDATES, DRAFT_TOKENS_MAX
 
 SEED_MASK: Final = (1 << 64) - 1
 GREEDY_BELOW: Final = 1e-6
@@ -274,6 +274,25 @@ class Sampler:
             self.likely = likeliest(logits, token, self._top_logprobs)
         return token
 
+    def guesser(self, vocab: int) -> Callable[[Rows], Likely]:
+        """Return a function that chooses the next tokens, one in each call, from a draft head's
+        logits for the lowest ids. It uses the random numbers that `choose` will use, so that
+        similar logits give the same token. The sampler stays as it is."""
+        sampling, generator = self.sampling, self._generator
+        ahead = now = generator.bit_generator.state
+
+        def guess(logits: Rows) -> Likely:
+            nonlocal ahead
+            tokens = top_tokens(logits, min(DRAFT_CANDIDATES, len(logits)))
+            if sampling.adjusts:
+                logits = self._penalized(np.pad(logits, (0, vocab - len(logits))))
+            generator.bit_generator.state = ahead
+            place = choose(logits[tokens], sampling, generator)
+            ahead, generator.bit_generator.state = generator.bit_generator.state, now
+            return Likely(int(tokens[place]), likeliest(logits[tokens], place, 0)[0].logprob)
+
+        return guess
+
     def replay(self, token: int, vocab: int) -> None:
         """Get into the state of a sampler that has chosen this token, without its logits."""
         if self.budget:
@@ -324,10 +343,16 @@ class Sampler:
         return loops and not (self.rules is not None and self.rules.leave_loop(passage))
 
     def _adjusted(self, logits: NDArray[np.float32]) -> NDArray[np.float32]:
-        sampling = self.sampling
-        if self.rules is None and not sampling.adjusts:
+        if self.rules is None and not self.sampling.adjusts:
             return logits
-        raw, logits = logits, logits.copy()
+        adjusted = self._penalized(logits.copy())
+        if self.rules is not None:
+            self.rules.forbid(adjusted, logits)
+        return adjusted
+
+    def _penalized(self, logits: NDArray[np.float32]) -> NDArray[np.float32]:
+        """Apply the penalties and biases, in place."""
+        sampling = self.sampling
         if sampling.repetition_penalty != 1:
             factor = np.float32(sampling.repetition_penalty)
             windowed = sampling.penalty_window is not None
@@ -340,8 +365,6 @@ class Sampler:
             logits[np.fromiter(self._counts, np.int64)] -= penalty.astype(np.float32)
         for token, bias in sampling.logit_bias.items():
             logits[token] += np.float32(bias)
-        if self.rules is not None:
-            self.rules.forbid(logits, raw)
         return logits
 
 

@@ -123,10 +123,6 @@ class Scheduler:
     def token_s(self) -> float:
         return self.times.token_s
 
-    @property
-    def _draft_cost(self) -> float:
-        return self.times.draft_cost
-
     def submit(self, request: Request) -> None:
         self.waiting.add(request, request.ticket)
         self._admit()
@@ -221,9 +217,9 @@ class Scheduler:
             request.turn = self._batches
         requests = list(plan.counts)
         lone = requests[0] if len(self.active) == 1 else None
-        draft = self._draft(requests[0]) if len(requests) == 1 else []
+        draft = self._draft(requests[0], pipeline) if len(requests) == 1 else []
         batch = self._batch(plan, draft)
-        if lone and self.drafter and lone.draft_room > 0:
+        if lone and self.drafter and self.drafter.found_head and lone.draft_room > 0:
             batch = with_history(batch, lone)
 
         stages, hidden = self._stages(requests), None
@@ -237,14 +233,14 @@ class Scheduler:
         result = pipeline.submit(batch, usage, stages, hidden, inline)
         return Flight(requests, batch, draft, usage, started_s, result)
 
-    def _draft(self, request: Request) -> list[int]:
+    def _draft(self, request: Request, pipeline: Pipeline) -> list[int]:
         if not (self.speculate and is_decoding(request) and request.generated > 1):
             return []
         if sum(map(is_answering, self.active)) > 1 or self._flights:
             return []
         if (drafter := self.drafter) and len(self.active) == 1:
-            return drafter.draft(request, self._draft_cost, self.token_s)
-        return request.draft(self._draft_cost)
+            return drafter.draft(request, pipeline, self.times)
+        return request.draft(self.times.draft_cost)
 
     def _batch(self, plan: BatchPlan, draft: list[int]) -> Batch:
         """Take the planned tokens from their requests, where they now count as scheduled."""
@@ -277,6 +273,8 @@ class Scheduler:
         segments = flight.batch.segments
         tokens = sum(len(segment.keys) for segment in segments)
         undisturbed = len(self.active) == 1 and flight.requests[0].stalls.since_s is None
+        if flight.draft:
+            flight.requests[0].stats.count_verifying(now_s - flight.started_s, self.token_s)
         self.times.record(tokens, len(flight.draft), now_s - flight.started_s, undisturbed)
         hidden = flight.usage.hidden
         hidden = rows if hidden is None else hidden[flight.batch.unscored :]

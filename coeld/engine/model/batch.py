@@ -17,6 +17,8 @@ from coeld.compression.rows import ROUNDING_MAX, ROUNDING_UNIT, Errors, Rows, al
 from coeld.wire.records import Node
 
 DRAFT_TOKENS_MAX: Final = 7
+DRAFT_CANDIDATES: Final = 64
+"""A drafted token is drawn from this many of the largest logits of a draft head."""
 POSITION_MAX: Final = 1 << 24
 """No context is this long."""
 TOKEN_BITS: Final = 32
@@ -180,6 +182,23 @@ class Batch(NamedTuple):
         return errors
 
 
+class DraftStep(NamedTuple):
+    """Describes a pass through the draft head, which has one sequence in each stage."""
+
+    position: Bounded
+    """The first row has this position in that sequence. What followed it is dropped."""
+    vocabulary: Bounded = 0
+    """The last row gets logits for this many of the lowest token ids."""
+
+
+class DraftOutput(NamedTuple):
+    """Holds the draft head's outputs for its last row."""
+
+    hidden: Rows
+    logits: Rows
+    """All but the largest DRAFT_CANDIDATES may be -inf."""
+
+
 class Opening(NamedTuple):
     """Names the sequences that begin or resume."""
 
@@ -300,6 +319,15 @@ class Stage(Protocol):
         """Return the hidden states of all tokens; after the model's last layer, the segments'
         outputs. `hidden` comes from the stage before; in the first stage it is None unless the
         batch has images."""
+        ...
+
+    def open_draft_head(self, digest: str) -> bool:
+        """Return whether all ranks of the last stage have their share of that head. Those that
+        have yet to load it begin to."""
+        ...
+
+    def draft(self, step: DraftStep, inputs: Rows) -> DraftOutput:
+        """Run the open draft head's layer."""
         ...
 
     def free(self, sequences: Sequence[int]) -> None:

@@ -18,7 +18,16 @@ from secrets import token_bytes
 import numpy as np
 
 from coeld.compression.rows import TIGHT_BYTES_PER_S_MAX, Rows, kl_of_all_reduces
-from coeld.engine.model.batch import PRIVATE, Batch, FetchOrder, Opening, Usage, agreed
+from coeld.engine.model.batch import (
+    PRIVATE,
+    Batch,
+    DraftOutput,
+    DraftStep,
+    FetchOrder,
+    Opening,
+    Usage,
+    agreed,
+)
 from coeld.engine.parallel.mesh import Mesh
 from coeld.engine.parallel.micro_batches import can_split
 from coeld.engine.parallel.rank import Local, Rank
@@ -123,15 +132,8 @@ class GroupStage:
                 self._ask(frames.AddChannel())
                 self._mesh.connect_second_channel()
                 self._replies()
-            self._local.peers.broadcast(self._others, request)
-            try:
+            with self._together(request):
                 hidden, logits = self._rank.forward_in_group(batch, hidden, split)
-            except Overflowed:
-                raise
-            except Interrupted:  # a rank has left: its refusal, or its silence, says why
-                self._mesh.abort()
-                self._ping()
-                raise
             if error := self._disagreement() or self._wrong_logits(batch, hidden, logits):
                 self._discard(batch, error)
                 raise error
@@ -141,6 +143,18 @@ class GroupStage:
             return self._rank.outputs(batch, hidden)
         usage.hidden = hidden
         return logits
+
+    def open_draft_head(self, digest: str) -> bool:
+        with self._blaming():
+            self._ask(frames.OpenDraftHead(digest))
+            own = self._rank.open_draft_head(digest)
+            return all(reply.has_draft_head for reply in self._replies()) and own
+
+    def draft(self, step: DraftStep, inputs: Rows) -> DraftOutput:
+        with self._blaming(), self._together(frames.Draft(step, frames.pack_rows(inputs))):
+            out = self._rank.draft(step, inputs)
+        self._busy_us = [*map(self._mesh.busy_us, range(len(self._nodes)))]
+        return out
 
     def free(self, sequences: Sequence[int]) -> None:
         self._rank.free(sequences)
@@ -259,6 +273,19 @@ class GroupStage:
 
     def _replies(self) -> list[PeerReply]:
         return self._local.peers.replies(self._others)
+
+    @contextlib.contextmanager
+    def _together(self, request: frames.Forward | frames.Draft) -> Iterator[None]:
+        """Start a pass on the other ranks, which this one then joins."""
+        self._local.peers.broadcast(self._others, request)
+        try:
+            yield
+        except Overflowed:
+            raise
+        except Interrupted:  # a rank has left: its refusal, or its silence, says why
+            self._mesh.abort()
+            self._ping()
+            raise
 
     @contextlib.contextmanager
     def _blaming(self) -> Iterator[None]:

@@ -31,9 +31,11 @@ from itertools import pairwise
 from operator import or_
 
 import numpy as np
+from msgspec.structs import replace
 
 from coeld.compression.rows import Rows, all_reduce_step
 from coeld.engine.model.batch import RowCounts
+from coeld.engine.model.draft_head import DraftLayer
 from coeld.engine.model.experts import Held
 from coeld.engine.model.graphs import Table
 from coeld.engine.model.native import function, structs
@@ -43,20 +45,22 @@ from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.transport.frames import GroupPlan
 from coeld.engine.parallel.waits import PassTime, Wait
 from coeld.host.cgroups import cpu_cores
-from coeld.sizing.lot_sets import LotSet, from_bytes, to_bytes
+from coeld.sizing.lot_sets import LotSet, from_bytes, lot_runs, to_bytes
 from coeld.sizing.shares import borders, carriers, shard_carriers
 from coeld.store.manifest import Manifest
-from coeld.wire.layout import shares
+from coeld.wire.layout import Block, shares
 
 
 class Mesh:
     """Holds one rank's view of its group. One thread uses it, except for `abort`."""
 
-    def __init__(self, runner: Runner, plan: GroupPlan) -> None:
+    def __init__(
+        self, runner: Runner, plan: GroupPlan, channel: GroupChannel | None = None
+    ) -> None:
         self._runner, self._plan, self.rank = runner, plan, plan.rank
         shape, count = runner.shape, len(plan.ranks)
         blocks = shares(plan.blocks, shape.experts)
-        owned = [blocks[each.node] for each in plan.ranks]
+        owned = [blocks.get(each.node, 0) for each in plan.ranks]
         resident = [from_bytes(each.held) for each in plan.ranks]
         self.held = [*map(or_, owned, resident)]
         """Lists the lots that each rank may be given: its blocks, and replicas of other ranks'
@@ -71,17 +75,33 @@ class Mesh:
         self._results = structs.PassResults(
             borders=ctypes.addressof(self._borders), reports=ctypes.addressof(self.reports)
         )
-        self.channels = [GroupChannel(shape, plan, 0)]
+        self.channels = [channel or GroupChannel(shape, plan, 0)]
         """A second one is added for the first pass with two micro-batches."""
         self._tabled: weakref.ref[Held] | None = None
         self._quota = cpu_cores()
         self.divide(tuple(each.work for each in plan.ranks))
 
-    def divide(self, works: tuple[int, ...]) -> None:
-        """Share the head and the replicated experts by these speeds. All ranks call this before
-        the same pass."""
+    def of_draft_head(self, layer: DraftLayer) -> "Mesh":
+        """Return the same group as it computes a draft head, over this one's connections."""
+        plan, head, experts = self._plan, layer.head, self._runner.shape.experts
+        last = (self._runner.shape.layers - 1) * experts
+        blocks = tuple(
+            Block(node, 0, 1, first, first + count)
+            for node, lots in shares(plan.blocks, experts).items()
+            for _, first, count in lot_runs(head.lots(experts, lots >> last), head.shape.experts)
+        )
+        ranks = tuple(
+            each._replace(work=work, held=b"")
+            for each, work in zip(plan.ranks, self.works, strict=True)
+        )
+        return Mesh(layer.runner, replace(plan, ranks=ranks, blocks=blocks), self.channels[0])
+
+    def divide(self, works: tuple[int, ...], vocabulary: int | None = None) -> None:
+        """Share the head, or its first `vocabulary` rows, and the replicated experts by these
+        speeds. All ranks call this before the same pass."""
         self.works = works
-        self._borders[:] = [*borders(self._runner.shape.vocab, works)]
+        rows = self._runner.shape.vocab if vocabulary is None else vocabulary
+        self._borders[:] = [*borders(rows, works)]
         self.vocabulary = [range(*ends) for ends in pairwise(self._borders)]
         for channel in self.channels:
             for member, work in zip(channel.members, works, strict=True):
@@ -145,7 +165,7 @@ class Mesh:
         results.counts, results.count_values = counts.ctypes.data, counts.size
         results.rows = 0
         if own is not None:
-            vocab = self._runner.shape.vocab
+            vocab = self._borders[-1]
             results.rows, results.top, results.own = len(own), min(top, vocab), own.ctypes.data
             if self.rank == 0:
                 logits = np.empty((len(own), vocab), np.float32)

@@ -17,7 +17,16 @@ from functools import partial
 from typing import Any, TypeVar
 
 from coeld.compression.rows import SENSITIVITY_HOP, Rows, error_allowed
-from coeld.engine.model.batch import Batch, FetchOrder, Opening, Stage, Usage, agreed
+from coeld.engine.model.batch import (
+    Batch,
+    DraftOutput,
+    DraftStep,
+    FetchOrder,
+    Opening,
+    Stage,
+    Usage,
+    agreed,
+)
 from coeld.engine.model.progress import PROGRESS
 from coeld.engine.parallel.group import GroupStage
 from coeld.engine.parallel.rank import Local, Rank
@@ -120,6 +129,16 @@ class Pipeline:
             before = partial(finish, at, self._threads[at].submit(start, at, before))
         assert before is not None
         return before
+
+    def open_draft_head(self, digest: str) -> bool:
+        """Like `draft`, it calls the last stage while no batch is in flight. Raises PeerError."""
+        wait(self._freeing)
+        return self._call(-1, self.stages[-1].open_draft_head, digest)
+
+    def draft(self, step: DraftStep, inputs: Rows) -> DraftOutput:
+        """Raises PeerError."""
+        wait(self._freeing)
+        return self._call(-1, self.stages[-1].draft, step, inputs)
 
     def free(self, sequence: int) -> None:
         both = zip(self.stages, self._threads, strict=True)

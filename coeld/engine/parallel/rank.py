@@ -11,7 +11,7 @@ import zlib
 from array import array
 from collections.abc import Collection, Sequence
 from functools import partial
-from itertools import chain, zip_longest
+from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
 import numpy as np
@@ -19,8 +19,11 @@ import numpy as np
 from coeld.compression.rows import Rows
 from coeld.engine.model.activity import Activity
 from coeld.engine.model.batch import (
+    DRAFT_CANDIDATES,
     TOKEN_MASK,
     Batch,
+    DraftOutput,
+    DraftStep,
     FetchOrder,
     Opening,
     RowCount,
@@ -29,6 +32,7 @@ from coeld.engine.model.batch import (
     expert_limits,
     row_plans,
 )
+from coeld.engine.model.draft_head import DraftHeadShare, DraftLayer
 from coeld.engine.model.experts import ExpertSet, Held
 from coeld.engine.model.graphs import Table
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS, KVCache
@@ -46,7 +50,7 @@ from coeld.engine.parallel.mesh import Mesh
 from coeld.engine.parallel.micro_batches import halves, interleaved
 from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.waits import WaitTuner
-from coeld.errors import Interrupted, PeerError, PeerRefused
+from coeld.errors import FrameError, Interrupted, PeerError, PeerRefused
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import LotSet, layer_set
 from coeld.wire.layout import StageBlocks, shares
@@ -63,6 +67,7 @@ class Local(NamedTuple):
     fetcher: Fetcher
     activity: Activity
     waits: WaitTuner
+    draft_head: DraftHeadShare
 
     @property
     def me(self) -> NodeId:
@@ -122,6 +127,7 @@ class Rank:
         """These segments of the last pass wait for `seal`."""
         self._last = layers.stop == local.runner.shape.layers
         self._built_for = self._conditions()
+        self._head: _HeadRank | None = None
 
     def _conditions(self) -> object:
         held = self._local.experts.held
@@ -308,6 +314,18 @@ class Rank:
         vocabulary = self._mesh.vocabulary[self._mesh.rank] if self._mesh else None
         return self._local.runner.logits(hidden[batch.unscored :], vocabulary)
 
+    def open_draft_head(self, digest: str) -> bool:
+        layer = self._local.draft_head.use()
+        if layer is None or layer.digest != digest or not self._last:
+            return False
+        self._head = self._head or _HeadRank(self._local, layer, self._mesh)
+        return self._head.is_loaded
+
+    def draft(self, step: DraftStep, inputs: Rows) -> DraftOutput:
+        if self._head is None:
+            raise FrameError("a draft without a draft head")
+        return self._head.step(step, inputs, self._mesh.works if self._mesh else ())
+
     def free(self, sequences: Sequence[int]) -> None:
         self.seal()
         self._fresh.difference_update(sequences)
@@ -322,6 +340,8 @@ class Rank:
     def close(self) -> None:
         if self._mesh:
             self._mesh.close()
+        if self._head:
+            self._head.free([*self._head.tables])
         while self.tables:
             number, table = self.tables.popitem()
             self._end_fetch(number)
@@ -352,6 +372,37 @@ class Rank:
         spans = (0, 0) if images is None else (images.ctypes.data, len(images))
         pruned = segment.pruning.attention if segment.pruning else (0, 0, 0)
         return KernelSegment(*tokens, *spans, segment.draft, *table.recurrent, *pruned)
+
+
+class _HeadRank(Rank):
+    """Runs a rank's part of the draft head's layer, for one sequence. Its sums travel over the
+    rank's own connections. They have no checksum, because no draft changes the text."""
+
+    def __init__(self, local: Local, layer: DraftLayer, mesh: Mesh | None) -> None:
+        own = local._replace(runner=layer.runner, experts=layer.experts, kv=layer.kv)
+        super().__init__(own, range(1), mesh.of_draft_head(layer) if mesh else None, guest=False)
+        self._keys, self._sequence = layer.keys, next(layer.keys)
+        self.open(Opening([(self._sequence, [])]))
+
+    @property
+    def is_loaded(self) -> bool:
+        return not self._lots & ~self._local.experts.held.bits
+
+    def step(self, step: DraftStep, inputs: Rows, works: tuple[int, ...]) -> DraftOutput:
+        """Only a group's leader gets the logits. Raises PeerError."""
+        runner, mesh, (position, vocabulary) = self._local.runner, self._mesh, step
+        known = position <= self.tables[self._sequence].length and vocabulary <= runner.shape.vocab
+        if not (known and position < position + len(inputs) <= runner.positions):
+            raise FrameError(f"an invalid draft at position {position}")
+        if mesh:
+            mesh.divide(works, vocabulary)
+        segment = Segment(self._sequence, position, [*islice(self._keys, len(inputs))], outputs=1)
+        hidden = self.hidden_states(Batch([segment]), inputs)
+        if mesh is None:
+            return DraftOutput(hidden, runner.logits(hidden, range(vocabulary)))
+        own = runner.logits(hidden, mesh.vocabulary[mesh.rank])
+        joined = mesh.gather_results(0, False, own, DRAFT_CANDIDATES, self.row_counts)
+        return DraftOutput(hidden, own if joined is None else joined)
 
 
 def _all_resident(_decoded: int) -> contextlib.nullcontext[int]:

@@ -10,7 +10,15 @@ from typing import Final
 import numpy as np
 
 from coeld.compression.rows import Rows, encode_for, kl_of_hop
-from coeld.engine.model.batch import TOKEN_MASK, Batch, FetchOrder, Opening, Usage
+from coeld.engine.model.batch import (
+    TOKEN_MASK,
+    Batch,
+    DraftOutput,
+    DraftStep,
+    FetchOrder,
+    Opening,
+    Usage,
+)
 from coeld.engine.model.progress import PROGRESS
 from coeld.engine.parallel.rank import Local
 from coeld.engine.parallel.transport import frames
@@ -27,7 +35,7 @@ class RemoteStage:
 
     def __init__(self, local: Local, stage: StageBlocks, requantized: tuple[int, ...]) -> None:
         self._runner, self._peers, self._layers = local.runner, local.peers, stage[0].layers
-        self._replied_s = 0.0
+        self._draft_head, self._replied_s = local.draft_head, 0.0
         with contextlib.ExitStack() as opened:
             self._peer = opened.enter_context(local.peers.connect([leader(stage, local.me)])[0])
             self._receiver = opened.enter_context(ThreadPoolExecutor(1, "stage", PROGRESS.helper()))
@@ -60,6 +68,19 @@ class RemoteStage:
         self._send(frames.Forward(batch._replace(logits=False), sent), output_bytes)
         outputs = partial(self._outputs, batch, sent, usage, started_s)
         return outputs if inline else self._receiver.submit(outputs).result
+
+    def open_draft_head(self, digest: str) -> bool:
+        return self._call(frames.OpenDraftHead(digest)).has_draft_head
+
+    def draft(self, step: DraftStep, inputs: Rows) -> DraftOutput:
+        layer, width = self._draft_head.layer, inputs.shape[1]
+        assert layer is not None
+        self._send(frames.Draft(DraftStep(step.position), frames.pack_rows(inputs)), 8 * width)
+        try:
+            hidden = frames.unpack_rows(self._reply().output, 1, width)
+        except NotFinite as exc:
+            raise Overflowed(str(exc), self._peer.node) from exc
+        return DraftOutput(hidden, layer.runner.logits(hidden, range(step.vocabulary)))
 
     def free(self, sequences: Sequence[int]) -> None:
         self._peer.post(frames.Free([*sequences]))

@@ -67,7 +67,7 @@ class Worker:
     def handle(self, request: frames.Request) -> PeerReply | None:
         """Raises PeerRefused, which ends the stage; any other PeerError ends the connection."""
         match request:
-            case frames.Forward() if self._rank is not None:
+            case frames.Forward() | frames.Draft() if self._rank is not None:
                 try:
                     self._compute(request)
                 except PeerRefused as exc:
@@ -139,6 +139,10 @@ class Worker:
                 return self._open(self._stage, request.opening)
             if isinstance(request, frames.FetchPages):
                 return PeerReply(fetching=tuple(self._stage.fetch(request.order)))
+            if isinstance(request, frames.OpenDraftHead):
+                return PeerReply(has_draft_head=self._stage.open_draft_head(request.digest))
+            if isinstance(request, frames.Draft):
+                return self._draft(self._stage, request)
             return self._forward(self._stage, request)
         except PeerError as exc:
             is_rank = self._rank is not None
@@ -214,6 +218,12 @@ class Worker:
         return PeerReply(
             output=output, computed_us=computed_us, gpu=usage.gpu_passes > 0, row_counts=counts
         )
+
+    @PROGRESS.step()
+    def _draft(self, stage: Stage, request: frames.Draft) -> PeerReply | None:
+        packed, width = request.inputs, self._local.runner.shape.residual_width
+        hidden, _logits = stage.draft(request.step, frames.unpack_rows(packed, packed.rows, width))
+        return None if self._rank else PeerReply(output=frames.pack_rows(hidden))
 
     def _checked(self, batch: Batch, packed: frames.Activations | None) -> Rows | None:
         """Return the batch's hidden states. Raises FrameError."""

@@ -419,11 +419,7 @@ class OutputProcessor:
             prefill_s=round(request.stats.prefill_s, 6),
             decode_s=round(request.stats.decode_s, 6),
             prefill_split=_split(request.stats.prefill_usage),
-            decode_split=_split(request.stats.decode_usage)
-            | {
-                "drafted_tokens": request.stats.drafted_tokens,
-                "accepted_tokens": request.stats.accepted_tokens,
-            },
+            decode_split=_split(request.stats.decode_usage) | request.stats.drafts(),
             stalls=[round(stall_s, 3) for stall_s in request.stalls.durations_s],
             wire=_wire(request, shape),
             pruning=_pruning(request) if request.kl_budget else None,

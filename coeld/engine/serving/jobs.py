@@ -76,19 +76,18 @@ class JobRunner:
         self,
         send: SendEvent,
         schedule: Callable[[Callable[[], None]], None],
-        on_generate: Callable[[OpenModel], None],
         kl_budget: float,
         activity: Activity,
     ) -> None:
-        """`schedule` queues a call for the scheduler thread. `on_generate` is called whenever an
-        answer begins. `kl_budget` applies to requests that set none."""
+        """`schedule` queues a call for the scheduler thread. `kl_budget` applies to requests that
+        set none."""
         self.model: OpenModel | None = None
         self.pruner: Pruner | None = None
         self.turns: TurnTracker | None = None
         """Both come and go with `model`."""
         self.counts = RequestCounts()
         self._send, self._schedule = send, schedule
-        self._on_generate, self._kl_budget = on_generate, kl_budget
+        self._kl_budget = kl_budget
         self._activity, self._replies = activity, Replies(send, activity)
 
     def submit(self, command: SlotRequest) -> None:
@@ -226,7 +225,6 @@ class JobRunner:
                 if count % INHERITED_TOKENS == 0:
                     yield None
         model.scheduler.submit(request)
-        self._on_generate(model)
 
     def _embed(self, model: OpenModel, command: EmbedTexts, reply: Reply) -> Job:
         """Check all texts before any is computed. Raises BadRequest, ContextTooLong."""

@@ -76,12 +76,21 @@ class Loader:
         if (model := self.model) is not None:
             model.drop(lots)
 
-    def update_draft_head(self) -> None:
-        """Load or drop the draft head, as the route table requires. A failure costs only speed; the
-        next request tries again."""
-        if (model := self.model) is not None and (table := model.board.table) is not None:
+    def request_draft_head(self) -> None:
+        """Have the share of the draft head loaded, unless other work waits. Any thread may call
+        this."""
+        if self.jobs.empty():
+            self.jobs.put(self._load_draft_head)
+
+    def _load_draft_head(self) -> None:
+        """A failure costs only speed; a coordinator asks again."""
+        if (model := self.model) is not None:
             with suppress(*FAILURES):
-                model.hold_draft_head(table.draft_head)
+                model.load_draft_head()
+
+    def trim_draft_head(self) -> None:
+        if (model := self.model) is not None:
+            model.draft_head.trim()
 
     def _lost(self, lots: Sequence[Lot], why: str) -> None:
         self._send(ExpertsFailed(self._slot, tuple(lots), why))

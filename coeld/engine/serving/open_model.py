@@ -14,6 +14,7 @@ from coeld.engine.core.drafter import Drafter
 from coeld.engine.core.ngram_prefetch import RowPrefetcher
 from coeld.engine.core.scheduler import Scheduler
 from coeld.engine.model.activity import Activity
+from coeld.engine.model.draft_head import DraftHeadShare
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.kv_cache import disk_cache
 from coeld.engine.model.kv_cache.checkpoints import cache_for
@@ -23,7 +24,6 @@ from coeld.engine.model.offload.offloader import UNLIMITED, Offloader
 from coeld.engine.model.ort.accelerator import Accelerator
 from coeld.engine.model.ort.cpu import CpuProvider
 from coeld.engine.model.runner import Runner
-from coeld.engine.parallel.draft_head import HeadRunner
 from coeld.engine.parallel.kv_copies.copier import Copier
 from coeld.engine.parallel.kv_copies.fetcher import Fetcher
 from coeld.engine.parallel.ngram_lookup import RowLookup
@@ -101,7 +101,8 @@ class OpenModel:
         self.fetcher = Fetcher(self.kv, self.peers)
         activity = activity or Activity()
         parts = self.runner, self.experts, self.kv, self.peers, self.offloader, self.fetcher
-        self.local = Local(*parts, activity, WaitTuner())
+        self.draft_head = DraftHeadShare(self.runner, store, self.is_answering)
+        self.local = Local(*parts, activity, WaitTuner(), self.draft_head)
         self.copier = Copier(self.local)
         bits = chosen_kv_bits(kv_bits, self.demand.kv_bits)
         self.scheduler = Scheduler(self.local, patience_s, bits)
@@ -202,7 +203,7 @@ class OpenModel:
         others = {
             "experts that are read from disk": held.on_disk,
             "requantized experts": held.requantized,
-            "the draft head": self.scheduler.drafter,
+            "the draft head": self.draft_head.bytes,
         }
         native_for = *cpu.native_for, *(what for what, some in others.items() if some)
         return BackendStatus("onnxruntime", "CPU", cpu.memory_factor, native_for)
@@ -225,6 +226,10 @@ class OpenModel:
         self.scheduler.router.follow(table)
         self.board.pin(table)
         self.copier.follow(table)
+        self.draft_head.assigned = table.draft_head
+        may_draft = self._options is None or self._options.speculation == "auto"
+        if may_draft and table.draft_head is not None and self.scheduler.drafter is None:
+            self.scheduler.drafter = Drafter(self.draft_head)
         at_risk = table.layout.standby_lots(self.local.me, table.late) if table.layout else 0
         self.offloader.expect_takeover(members(at_risk, self.demand.experts))
         if self.offloader.budget_bytes != table.budget_bytes:
@@ -267,14 +272,11 @@ class OpenModel:
         self.text.load()
         give_memory_back()
 
-    def hold_draft_head(self, wanted: bool) -> None:
-        """Load the head once all its blobs are here, or free it. Raises BadChecksum, OSError."""
-        if not wanted or (head := self.manifest.draft_head) is None:
-            self.scheduler.drafter = None
-        elif self.scheduler.drafter is None and all(map(self._store.has, head.blobs())):
-            self.kv.trim(head.bytes)
-            self.scheduler.drafter = Drafter(HeadRunner(self.local, head, self._store))
-            self.measure_memory()
+    def load_draft_head(self) -> None:
+        """Load this device's share of the head, if its blobs are here. Raises ModelError,
+        OSError."""
+        self.draft_head.load(self.kv.trim)
+        self.measure_memory()
 
     def hold_everything(
         self, requantized: Collection[int] = (), budget_bytes: int = UNLIMITED
@@ -312,7 +314,7 @@ class OpenModel:
     @property
     def weights_bytes(self) -> int:
         unsharded = sum(tensor_bytes(ref) - attention_bytes(ref) for ref in self.manifest.trunk)
-        head = drafter.head.bytes if (drafter := self.scheduler.drafter) else 0
+        head = self.draft_head.bytes
         return unsharded + self.experts.bytes + self.offloader.pool.bytes + self.mapped_bytes + head
 
     @property

@@ -107,11 +107,7 @@ class EngineSlot:
         self._calls = queue.SimpleQueue[Callable[[], None] | None]()
         """The scheduler thread runs these between its turns, until it gets None."""
         self.jobs = JobRunner(
-            self._send,
-            self._calls.put,
-            self._request_draft_head,
-            self._options.kl_budget,
-            services.activity,
+            self._send, self._calls.put, self._options.kl_budget, services.activity
         )
         self._loader = Loader(index, self._send, self._set_loading)
         self._loader.verify = self._verify
@@ -200,10 +196,11 @@ class EngineSlot:
         model = self.model
         if model is None or table.model != model.manifest.hash:
             return
+        unassigned = (model.draft_head.assigned or 0) & ~(table.draft_head or 0)
         model.follow(table)
         self._send(ContextChanged(self._index, model.context.tokens))
-        if not table.draft_head and model.scheduler.drafter is not None:
-            self._loader.jobs.put(self._loader.update_draft_head)
+        if unassigned:
+            self._loader.jobs.put(self._loader.trim_draft_head)
         if table.schedules:
             self._calls.put(self._adopt_schedules)
         self._calls.put(self._share_recall)
@@ -287,6 +284,7 @@ class EngineSlot:
             return
         self._kernels_name = services.calibration.kernels.name
         self._reported_backend = None
+        model.draft_head.on_missing = self._loader.request_draft_head
         model.runner.speed = services.calibration.work_speed
         model.configure(self._options, lambda: services.calibration.kernels)
         self._report_backend(model)
@@ -336,13 +334,6 @@ class EngineSlot:
         gc.unfreeze()
         gc.collect()
         give_memory_back()
-
-    def _request_draft_head(self, model: OpenModel) -> None:
-        """Load the draft head for a request, so a device that gets none saves the memory."""
-        table = model.board.table
-        wanted = self._options.speculation == "auto" and table is not None and table.draft_head
-        if wanted and model.scheduler.drafter is None:
-            self._loader.jobs.put(self._loader.update_draft_head)
 
     def _report_opened(self, model: OpenModel) -> None:
         manifest = model.manifest

@@ -96,7 +96,7 @@ def _room_bytes(fleet: Fleet, layout: Layout, node: NodeId, lots: LotSet) -> int
     if free < 0:
         # A device that offloads experts halves its memory between them and the KV cache.
         return (budget + beside - lots.bit_count() * demand.carried_bytes) // 2
-    if demand.draft_head_bytes <= free:
-        free -= demand.draft_head_bytes
+    if (head_bytes := demand.draft_share_bytes(lots)) <= free:
+        free -= head_bytes
     for_standby = min(free // 2, demand.bytes_of(demand.all_lots & ~lots))
     return beside + free - for_standby

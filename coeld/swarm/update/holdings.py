@@ -3,7 +3,7 @@
 Residency is a local decision. Memory goes first to the device's share of the layout in use, then to
 its share of the next one, then to its standby blocks. Standby lots that do not fit are *cold*:
 their attention is in memory and their experts are read from disk, so they can compute at once.
-A draft head comes after cold standby lots and before resident ones.
+Its share of a draft head comes after cold standby lots and before resident ones.
 
 Resident standby experts also even out the load of a group. Without memory even for cold lots, they
 are loaded at the first suspicion of their owner. With `memory.offload = false` there are no cold
@@ -54,6 +54,10 @@ class Wish(NamedTuple):
     """Standby lots leave so much of the room to the KV cache."""
     pool_bytes: int = 0
     """Resident standby lots leave so much for reading ahead, which may be the KV cache's room."""
+    computed: LotSet = 0
+    """These lots come before the draft head: `needed`, or on a replica all."""
+    draft_head_bytes: int = 0
+    """The share of the head that goes with them takes this much."""
 
 
 class Goal(NamedTuple):
@@ -82,8 +86,8 @@ class Holdings:
         self.stale_reports = 0
         """It counts lots that the engine reported without having been asked for them."""
         self.due = NEVER
-        self.draft_head = False
-        """It is true while memory is set aside for the draft head."""
+        self.draft_head: LotSet = 0
+        """Memory is set aside for the share of the draft head that goes with these lots."""
 
     @property
     def serving(self) -> LotSet:
@@ -181,9 +185,7 @@ class Holdings:
         """Return the next drops and loads. The engine performs them in order."""
         if now >= self._retry_at:
             self._barred = 0
-        head_bytes = self._demand.draft_head_bytes
-        self.draft_head = head_bytes > 0 and self._least_bytes(wish) + head_bytes <= wish.room_bytes
-        wish = wish._replace(room_bytes=wish.room_bytes - head_bytes * self.draft_head)
+        wish = self.beside_draft_head(wish)
         self._wish, self.goal = wish, self.allocate(wish)
         effects = self._release(now)
         if may_load and (order := self._next_load()):
@@ -191,6 +193,13 @@ class Holdings:
         timers = self._retry_at, self._failing_until, self._unused_since + LINGER_S
         self.due = min((at for at in timers if at > now), default=NEVER)
         return effects
+
+    def beside_draft_head(self, wish: Wish) -> Wish:
+        """Set memory aside for the draft head if it fits, and return the wish with the rest."""
+        left = wish.room_bytes - wish.draft_head_bytes
+        fits = wish.draft_head_bytes > 0 and self._least_bytes(wish) <= left
+        self.draft_head = wish.computed if fits else 0
+        return wish._replace(room_bytes=left) if fits else wish
 
     @property
     def _warm(self) -> LotSet:
@@ -213,7 +222,7 @@ class Holdings:
 
     def _least_bytes(self, wish: Wish) -> int:
         """Return the memory for its shares, and for its standby lots in their smallest form."""
-        demand, own = self._demand, wish.needed | wish.upcoming
+        demand, own = self._demand, wish.needed | wish.upcoming | wish.computed
         standby = wish.standby & ~own
         cold = self._carried(standby) + demand.pool_bytes_min
         return demand.bytes_of(own, wish.requantized) + min(cold, demand.bytes_of(standby))

@@ -111,6 +111,7 @@ class Switchover:
         requantized = following.requantized_lots if following else layout.requantized_lots
         roomy = me in layout.holders and room_bytes >= swarm.demand.bytes_of(swarm.demand.all_lots)
         copies_all = me in layout.replicas or (roomy and not layout.requantized)
+        computed = swarm.demand.all_lots if me in layout.replicas else needed
         return Wish(
             room_bytes,
             servable_bytes,
@@ -124,6 +125,8 @@ class Switchover:
             settled=complete and following is None,
             cache_bytes=dict(layout.cache_bytes).get(me, 0),
             pool_bytes=reserved_bytes(swarm, layout) if offloads else 0,
+            computed=computed,
+            draft_head_bytes=swarm.demand.draft_share_bytes(computed),
         )
 
     def _use(self, swarm: Swarm, layout: Layout) -> None:

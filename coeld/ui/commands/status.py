@@ -14,7 +14,7 @@ from coeld.host.daemon_client import get_json, get_status
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
 from coeld.ui.client import add_socket_options, socket_of
-from coeld.ui.render.overview import overview, short_name, verdict_lines
+from coeld.ui.render.overview import drafts_text, overview, short_name, verdict_lines
 from coeld.ui.render.swarm_summary import headline
 from coeld.wire.status import DaemonStatus
 from coeld.wire.status_node import MemberStatus, OpenModelStatus
@@ -91,6 +91,8 @@ def token(status: DaemonStatus) -> str:
     text = f"time per token: {found.predicted_us / 1000:.1f} ms predicted"
     if found.measured_us:
         text += f", {found.measured_us / 1000:.1f} ms measured"
+    if found.drafts:
+        text += f"; {drafts_text(found.drafts.acceptance, found.drafts.gain)}"
     return text
 
 

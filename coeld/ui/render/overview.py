@@ -66,6 +66,10 @@ def short_name(device: Named | GossipedRecord, devices: Sequence[Named | Gossipe
     return f"{name} {node[:digits]}".lstrip()
 
 
+def drafts_text(acceptance: float, gain: float) -> str:
+    return f"drafts were right {100 * acceptance:.0f} % of the time, for {gain:.2f} times the speed"
+
+
 def _models(status: DaemonStatus) -> Iterator[str]:
     engine, model = status.engine, status.node.model
     if model:
@@ -79,6 +83,8 @@ def _models(status: DaemonStatus) -> Iterator[str]:
         if engine.stats and engine.stats.kv_bits:
             facts.append(f"{engine.stats.kv_bits}-bit KV cache")
         yield from _wrapped(": ".join(filter(None, (f"model {model.name}", ", ".join(facts)))))
+        if token and token.drafts:
+            yield f"  {drafts_text(token.drafts.acceptance, token.drafts.gain)}"
         tuned_for = status.node.routes.tuned_for
         if tuned_for and len(present(status)) > 1 and not away(status):
             yield f"  layout tuned for {workload_text(tuned_for)}"

@@ -157,7 +157,9 @@ def test_a_model_with_streams_keeps_its_hash_and_logits(tmp_path: Path) -> None:
     store.verify(manifest.blobs())
     model = OpenModel(manifest, store)
     model.hold_everything()
-    model.hold_draft_head(True)
+    model.draft_head.assigned = model.demand.last_layer(model.demand.all_lots)
+    model.load_draft_head()
+    assert model.draft_head.bytes
     logits = [-0.202, 0.838, 0.311, -0.739]
     assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
 

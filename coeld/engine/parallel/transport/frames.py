@@ -7,7 +7,8 @@ any device can read why it is refused. MESSAGE carries MessagePack.
 
 A connection begins with HELLO both ways. The caller then makes the other end a pipeline stage
 (`Lead`) or a rank of its own group (`Enquiry`, `GroupPlan`), and sends `Open`, `FetchPages`,
-`Forward` and `Free`. Or it exchanges copies of KV pages, beginning with `ListCopies`.
+`Forward` and `Free`; to the last stage also `OpenDraftHead` and `Draft`. Or it exchanges copies of
+KV pages, beginning with `ListCopies`.
 
 Each request is answered in order, or refused by ERROR, except where noted otherwise.
 """
@@ -25,6 +26,7 @@ from coeld.compression.rows import Codec, Coded, Rows, decode, encode
 from coeld.engine.model.batch import (
     POSITION_MAX,
     Batch,
+    DraftStep,
     FetchOrder,
     Natural,
     Opening,
@@ -50,7 +52,7 @@ from coeld.wire.layout import Blocks, Layer
 from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 32
+VERSION: Final = 33
 """Raise this whenever a message changes."""
 NUMERICS: Final = 6
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""
@@ -188,6 +190,19 @@ class Forward(PeerMessage):
     """From this pass on, these replace each `RankInfo.work`."""
 
 
+class OpenDraftHead(PeerMessage):
+    """See Stage.open_draft_head."""
+
+    digest: str
+
+
+class Draft(PeerMessage):
+    """Run the draft head. Replies are as for `Forward`; a stage returns the last hidden state."""
+
+    step: DraftStep
+    inputs: Activations
+
+
 class Free(PeerMessage):
     """End these sequences. There is no reply."""
 
@@ -296,9 +311,10 @@ class PeerReply(PeerMessage):
     """See Stage.native."""
     spilling: bool = False
     """It has not stored a copy, but is making room by writing others to its disk."""
+    has_draft_head: bool = False
 
 
-StageRequest = Lead | GroupPlan | AddChannel | Open | FetchPages | Forward
+StageRequest = Lead | GroupPlan | AddChannel | Open | FetchPages | Forward | OpenDraftHead | Draft
 CopyRequest = ListCopies | StoreCopy | FetchCopy | DropCopies
 Request = (
     PeerPing
@@ -312,6 +328,8 @@ Request = (
     | FetchPages
     | CopyRequest
     | Forward
+    | OpenDraftHead
+    | Draft
     | Free
     | Flush
     | Encode

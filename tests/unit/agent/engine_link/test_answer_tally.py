@@ -3,8 +3,11 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
+from coeld.agent.engine_link.answer_tally import AnswerTally
 from coeld.agent.engine_link.model_client import ModelClient
+from coeld.engine.core.request_stats import RequestStats
 from coeld.wire.ipc.events import RequestOutput
 from coeld.wire.requests import Admitted, Done, GenerationRequest, PromptProgress
 from lab.simulation.fleets import granite
@@ -45,3 +48,13 @@ async def reported(*events):
 )
 def test_abandoned_prompts_count_and_only_undisturbed_answers_are_timed(last, expected):
     assert asyncio.run(reported(Admitted(900), last)) == expected
+
+
+def test_an_answer_reports_how_its_drafts_did():
+    stats = RequestStats(accepted_tokens=12, rejected_drafts=3, draft_s=0.1)
+    for _ in range(4):
+        stats.count_verifying(0.275, plain_pass_s=0.15)
+    tally = AnswerTally(is_timed=True)
+    tally.add(replace(done(), decode_split=stats.drafts()))
+    answer = tally.result(11.0)
+    assert (answer.draft_right_percent, answer.draft_gain_percent) == (80, 160)

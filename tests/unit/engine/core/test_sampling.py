@@ -5,7 +5,7 @@ import itertools
 import numpy as np
 import pytest
 
-from coeld.engine.core.sampler import Sampling, choose
+from coeld.engine.core.sampler import Sampler, Sampling, choose
 from tests.harness.seeds import seeds
 
 
@@ -132,3 +132,14 @@ def test_large_vocabularies_have_the_same_candidates_as_small_ones(seed: int) ->
     assert drawn <= allowed
     if len(allowed) <= 5:
         assert len(drawn) > len(allowed) / 3
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_guess_from_the_same_logits_is_the_token_that_will_be_chosen(seed: int) -> None:
+    rows = np.random.default_rng(seed).normal(size=(6, 500)).astype(np.float32)
+    rows[:, 300:] = -20
+    sampler = Sampler(Sampling(0.9, 0.9, 20, seed, repetition_penalty=1.2), [*range(0, 500, 9)])
+    sampler.choose(rows[0])
+    guess = sampler.guesser(500)
+    guessed = [guess(row[:300]).token for row in rows[1:]]
+    assert guessed == [sampler.choose(row) for row in rows[1:]], f"{seed=}"

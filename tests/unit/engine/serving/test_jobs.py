@@ -19,7 +19,7 @@ def test_only_an_answer_that_has_begun_waits_for_a_device(device, has_begun, out
     asked, returning, sent = device(A, lots=LOTS[1:]), device(B), []
     asked.follow(replace(table([asked]), missing_bytes=70))
     asked.model.board.wait = lambda *_: gathered([asked, returning])
-    jobs = JobRunner(sent.append, lambda call: call(), lambda _model: None, 0, Activity())
+    jobs = JobRunner(sent.append, lambda call: call(), 0, Activity())
     jobs.model, jobs.turns = asked.model, TurnTracker(asked.model.text, Recall(None, 0), False)
 
     limits, ticket = Relayed(context_tokens=256, image_pixels_max=0), Ticket(has_begun=has_begun)

@@ -1,6 +1,5 @@
 """Where a draft head ranks in a device's memory."""
 
-from dataclasses import replace
 from random import Random
 
 import pytest
@@ -16,14 +15,25 @@ NEEDED, STANDBY, HEAD_BYTES = (1 << 128) - 1, (1 << 128) - 1 << 128, 20_000
 @pytest.mark.parametrize("seed", range(20))
 def test_a_draft_head_displaces_only_resident_standby_lots(seed: int) -> None:
     room = Random(seed).randrange(120_000, 300_000)
-    plain, drafting = Holdings(DEMAND), Holdings(replace(DEMAND, draft_head_bytes=HEAD_BYTES))
-    for each in plain, drafting:
-        each.plan(Wish(room, 10**9, NEEDED, standby=STANDBY, settled=True), 0)
+    plain, drafting = Holdings(DEMAND), Holdings(DEMAND)
+    wish = Wish(room, 10**9, NEEDED, standby=STANDBY, settled=True, computed=NEEDED)
+    plain.plan(wish, 0)
+    drafting.plan(wish._replace(draft_head_bytes=HEAD_BYTES), 0)
     goal, least = drafting.goal, DEMAND.bytes_of(NEEDED) + 128 * DEMAND.carried_bytes
     assert not plain.draft_head
-    assert drafting.draft_head == (room >= least + DEMAND.pool_bytes_min + HEAD_BYTES), f"{seed=}"
+    fits = room >= least + DEMAND.pool_bytes_min + HEAD_BYTES
+    assert drafting.draft_head == NEEDED * fits, f"{seed=}"
     assert goal.warm & NEEDED == NEEDED
     assert goal.warm | goal.cold == plain.goal.warm | plain.goal.cold, f"{seed=}"
     if drafting.draft_head:
         held = DEMAND.bytes_of(goal.warm) + goal.cold.bit_count() * DEMAND.carried_bytes
         assert held + HEAD_BYTES <= room, f"{seed=}"
+
+
+@pytest.mark.parametrize("spare_bytes", [HEAD_BYTES - 1, HEAD_BYTES])
+def test_a_draft_head_displaces_nothing_of_a_replica(spare_bytes: int) -> None:
+    holdings, lots = Holdings(DEMAND), DEMAND.all_lots
+    wish = Wish(DEMAND.bytes_of(lots) + spare_bytes, 10**9, standby=lots, computed=lots)
+    holdings.plan(wish._replace(draft_head_bytes=HEAD_BYTES), 0)
+    assert holdings.goal.warm == lots
+    assert holdings.draft_head == lots * (spare_bytes == HEAD_BYTES)
