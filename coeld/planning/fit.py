@@ -33,7 +33,7 @@ def catalogue_demand(entry: CatalogueEntry, slices: int | None = None) -> ModelD
     if not entry.quant:
         return replace(shape.demand(entry.bits, slices=slices), name=entry.name)
     demand = shape.quantized_demand(entry.quant, slices, published_bytes(entry))
-    return replace(demand, name=entry.name)
+    return replace(demand, name=entry.name, draft_head_bytes=entry.draft_head_bytes)
 
 
 def smaller_file(

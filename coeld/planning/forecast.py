@@ -32,6 +32,9 @@ SSD_MB_PER_S: Final = 800
 """An NVMe SSD reads this fast on one lane of PCIe 3, as on a Raspberry Pi 5."""
 LONG_PROMPT_TOKENS: Final = 8000
 """Coding agents and voice assistants begin with prompts of about this length."""
+ACCEPTANCES: Final = 0.6, 0.8
+"""Plans assume that a draft head is right this often. Others report about 0.8 for Qwen3.6."""
+DRAFT_LENGTHS: Final = range(1, 5)
 CORRECTION: Final = "correction"
 
 
@@ -74,10 +77,15 @@ class Forecast:
     """Each machine has these lots in memory, with the standby lots that fit."""
     cold: tuple[LotSet, ...] = ()
     """Of these standby lots, each machine has all but the experts in memory."""
+    draft_head_bytes: tuple[int, ...] = ()
+    """Each machine has this much of the draft head in memory."""
     asker: int = 0
     route: tuple[StageBlocks, ...] = ()
     """The asker's requests take this route. Devices are named by `node_of`."""
     token_us: int = 0
+    drafting_us: tuple[int, ...] = ()
+    """A draft of each of DRAFT_LENGTHS takes this long, with its pass. It is empty unless there is
+    a draft head, and memory for it."""
     best_tokens_per_s: float = 0.0
     """This assumes the lowest miss rate reported of any model, unless this one's was measured."""
     user_tokens_per_s: float = 0.0
@@ -143,6 +151,14 @@ class Forecast:
     @property
     def tokens_per_s(self) -> float:
         return 1e6 / self.token_us if self.token_us else 0.0
+
+    def drafted_tokens_per_s(self, acceptance: float) -> float:
+        """Return a lone request's speed with the best length of drafts, which may be 0."""
+        speeds = (
+            1e6 * sum(acceptance**n for n in range(1 + count)) / us
+            for count, us in zip(DRAFT_LENGTHS, self.drafting_us, strict=False)
+        )
+        return max((self.tokens_per_s, *speeds))
 
     @property
     def first_token_us(self) -> int:
@@ -282,7 +298,8 @@ def _placed(plan: Forecast, fleet: Fleet, layout: Layout) -> Forecast:
     demand = plan.demand
     model = CostModel(fleet, layout.offloading, plan.usage.prompt_tokens)
     owned = dict.fromkeys(fleet.devices, 0) | shares(layout.primary, demand.experts)
-    goals = [_in_memory(demand, layout, node, d, owned[node]) for node, d in fleet.devices.items()]
+    loaded = (_in_memory(demand, layout, node, d, owned[node]) for node, d in fleet.devices.items())
+    goals, heads = zip(*loaded, strict=True)
     resident = tuple(model.resident_permille(n, lots.bit_count()) for n, lots in owned.items())
     routes = {
         node: alone(node, demand.layers, demand.experts)
@@ -294,7 +311,7 @@ def _placed(plan: Forecast, fleet: Fleet, layout: Layout) -> Forecast:
     asker = min(routes, key=lambda node: times(model, routes[node], node))
     plan = replace(plan, layout=layout, owned=tuple(owned.values()))
     plan = replace(plan, held=tuple(g.warm for g in goals), cold=tuple(g.cold for g in goals))
-    plan = replace(plan, asker=int(asker, 16), route=routes[asker])
+    plan = replace(plan, asker=int(asker, 16), route=routes[asker], draft_head_bytes=heads)
     plan = _with_memories(replace(plan, resident=resident if layout.offloading else ()), layout)
     return _timed(plan, layout, model) if plan.fits or plan.resident else plan
 
@@ -305,15 +322,20 @@ def _standby(demand: ModelDemand, layout: Layout, node: NodeId) -> LotSet:
 
 def _in_memory(
     demand: ModelDemand, layout: Layout, node: NodeId, device: FleetDevice, owned: LotSet
-) -> Goal:
-    """Return what the device would load, by the daemon's own rules."""
+) -> tuple[Goal, int]:
+    """Return what the device would load by the daemon's own rules: lots, and bytes of the draft
+    head."""
     servable = 0
     if device.disk_bytes:
         servable = demand.servable_bytes(device.memory_bytes, device.disk_bytes)
     standby = _standby(demand, layout, node)
     wish = Wish(device.memory_bytes, servable, owned, layout.requantized_lots, standby=standby)
-    cache_bytes = dict(layout.cache_bytes).get(node, 0)
-    return Holdings(demand).allocate(wish._replace(cache_bytes=cache_bytes))
+    computed = demand.all_lots if node in layout.replicas else owned
+    wish = wish._replace(computed=computed, draft_head_bytes=demand.draft_share_bytes(computed))
+    wish = wish._replace(cache_bytes=dict(layout.cache_bytes).get(node, 0))
+    holdings = Holdings(demand)
+    goal = holdings.allocate(holdings.beside_draft_head(wish))
+    return goal, demand.draft_share_bytes(holdings.draft_head)
 
 
 def _with_memories(plan: Forecast, layout: Layout) -> Forecast:
@@ -322,7 +344,7 @@ def _with_memories(plan: Forecast, layout: Layout) -> Forecast:
     missing = 0
     for at, (machine, lots) in enumerate(zip(plan.machines, plan.held, strict=True)):
         weights = demand.trunk_bytes + demand.bytes_of(lots, layout.requantized_lots)
-        weights += plan.cold[at].bit_count() * demand.carried_bytes
+        weights += plan.cold[at].bit_count() * demand.carried_bytes + plan.draft_head_bytes[at]
         weights = min(weights, machine.budget_bytes)  # the rest is offloaded
         node, asked = node_of(at), at == plan.asker
         assigned = plan.owned[at] | layout.standby_lots(node)
@@ -331,8 +353,9 @@ def _with_memories(plan: Forecast, layout: Layout) -> Forecast:
             pool = weights - demand.trunk_bytes - lots.bit_count() * demand.carried_bytes
             memory = memory._replace(pool=max(0, pool))
         memories.append(memory)
-        if machine.memory_known:
-            missing += memory.missing(plan.usage.context_tokens)
+        if machine.memory_known:  # a draft head is optional
+            needed = memory._replace(weights=weights - plan.draft_head_bytes[at])
+            missing += needed.missing(plan.usage.context_tokens)
     if plan.resident:
         missing = plan.missing_bytes  # the pool of experts gives way to the KV cache
     return replace(plan, memories=tuple(memories), missing_bytes=missing)
@@ -354,6 +377,9 @@ def _timed(plan: Forecast, layout: Layout, model: CostModel) -> Forecast:
         return max(1, predicted_ns * percent // 100_000)
 
     token_us = corrected_us(sum(account.cost))
+    last = shares(plan.route[-1], plan.demand.experts).items()
+    heads = (plan.draft_head_bytes[int(n, 16)] for n, lots in last if plan.demand.last_layer(lots))
+    lengths = DRAFT_LENGTHS if all(heads) else ()
     if percent != 100:
         more_us = token_us - sum(account.cost) // 1000
         how = f"answers took {percent} % of the above"
@@ -363,6 +389,7 @@ def _timed(plan: Forecast, layout: Layout, model: CostModel) -> Forecast:
         user_tokens_per_s=1e6 / corrected_us(slowest.decode_ns),
         long_prompt_us=long_ns // 1000 if context_tokens > LONG_PROMPT_TOKENS else None,
         token_us=token_us,
+        drafting_us=tuple(corrected_us(model.drafting_ns(plan.route, asker, n)) for n in lengths),
         best_tokens_per_s=1e6 / corrected_us(sum(best_cost)),
         prefill_us=model.prompt_ns(plan.route, asker, tokens) // 1000,
         parts=parts,

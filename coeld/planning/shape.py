@@ -81,6 +81,8 @@ SIZES: Final = (
     *("streams", "ngrams", "post_norms"),
 )
 """A shape here has these fields in common with that of a stored model."""
+DRAFTING_FAMILIES: Final = "qwen3_next", "qwen3_5", "qwen4"
+"""The checkpoints of families whose names begin like this have a draft head."""
 METADATA_BYTES_PER_TOKEN: Final = 40
 """The header of a GGUF file has about this many bytes for each token of the vocabulary."""
 
@@ -252,6 +254,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
         shards = (1 if whole else mixer_shards(mixer, storage.mixer_block) for mixer in mixers)
         caches = tuple(map(layer_cache, mixers, shards, repeat(2 if block else 4)))
         embedding = () if self.tied else (("embedding", self.vocab, h),)
+        layer_bytes = lots * lot_bytes + mean + 2 * h * h
         demand = ModelDemand(
             model=ModelHash("0" * 64),
             name=self.name,
@@ -277,6 +280,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
             stripes=stripes,
             post_norms=self.post_norms,
             state_bytes=sum(map(state_bytes, mixers)),
+            draft_head_bytes=layer_bytes if self.family.startswith(DRAFTING_FAMILIES) else 0,
             expert_sizes=by_layer if len(set(stored)) > 1 else (),
         )
         return self._with_table(self._with_streams(demand, storage), storage).carrying()

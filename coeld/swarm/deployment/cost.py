@@ -22,6 +22,9 @@ decode the ranks load the next weights meanwhile, as far as these are known. In 
 also works on all sums of each token, and waits for the all-gather.
 
 **The head** is divided among the ranks of the last stage if the coordinator leads it.
+
+**A drafted token** costs one more layer of the last stage, its input's projection, and a part of
+the head. Its verification is one more row, which shares no expert with the others.
 """
 
 from collections import Counter
@@ -32,7 +35,14 @@ from operator import add
 from typing import Final, NamedTuple
 
 from coeld.ids import NodeId
-from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS, SCORE_PERCENT, SUM_BITS, ModelDemand
+from coeld.sizing.facts import (
+    BATCH_TOKENS_MAX,
+    CHUNK_TOKENS,
+    DRAFT_VOCABULARY_MIN,
+    SCORE_PERCENT,
+    SUM_BITS,
+    ModelDemand,
+)
 from coeld.swarm.deployment.balance import ExpertChoice, balanced_ns, busiest_ns
 from coeld.swarm.deployment.fleet import FAST_LINK_US, Fleet
 from coeld.wire.layout import StageBlocks, leader, ranks
@@ -177,6 +187,16 @@ class CostModel:
         if batches == 1:
             return latency_ns
         return max(latency_ns, batches * (self._busiest_device_ns(route, stages_ns) + head_ns))
+
+    def drafting_ns(self, route: Sequence[StageBlocks], coordinator: NodeId, count: int) -> int:
+        """Return the time to draft `count` tokens with a draft head, and of the pass with them."""
+        demand, last, rows = self.demand, route[-1], 1 + count
+        head_ns, layer = sum(self._head(last, coordinator)), self.stage(last)
+        step_ns = (sum(layer) - layer.replies) // len(last[0].layers) + layer.replies
+        step_ns += self.devices[coordinator].read_ns(2 * demand.hidden**2) + 3 * CALL_NS
+        step_ns += head_ns * DRAFT_VOCABULARY_MIN // max(DRAFT_VOCABULARY_MIN, demand.vocab)
+        stages = (sum(self.stage(s, rows)) + self.call_ns(s, coordinator, rows) for s in route)
+        return count * (step_ns + self.call_ns(last, coordinator)) + sum(stages) + head_ns
 
     def prompt_ns(
         self, route: Sequence[StageBlocks], coordinator: NodeId, tokens: int, cached: int = 0

@@ -251,6 +251,8 @@ def _of_shape(
             f"that with --model {default.name} and without --quant."
         ) from None
     other = files[0].with_quant(quant) if files and files[0].quant else None
+    if other:
+        demand = replace(demand, draft_head_bytes=other.draft_head_bytes)
     return _Subject(demand, shape, quants.nominal_bits(quant), quant, other)
 
 

@@ -4,7 +4,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from coeld.host.durations import duration_text
-from coeld.planning.forecast import LONG_PROMPT_TOKENS, Forecast, enough_each, rooms_bytes
+from coeld.planning.forecast import (
+    ACCEPTANCES,
+    LONG_PROMPT_TOKENS,
+    Forecast,
+    enough_each,
+    rooms_bytes,
+)
 from coeld.planning.memory import copied_tokens
 
 GAIN_MIN: Final = 1.05
@@ -20,7 +26,7 @@ def summary_lines(
     plan: Forecast, changes: Changes, devices_needed: int | None, smaller: Smaller | None = None
 ) -> list[str]:
     """Return a few short lines. `devices_needed` counts devices like the largest."""
-    lines = [_fit(plan), *_disk(plan), _speed(plan), *_users(plan), *_unused(plan)]
+    lines = [_fit(plan), *_disk(plan), _speed(plan), *_drafts(plan), *_users(plan), *_unused(plan)]
     lines.append(f"Would help: {_advice(plan, changes)}.")
     if devices_needed and devices_needed > len(plan.machines):
         largest = max(plan.machines, key=lambda machine: machine.budget_bytes)
@@ -137,6 +143,19 @@ def _speed(plan: Forecast) -> str:
     if plan.long_prompt_us and plan.usage.prompt_tokens != LONG_PROMPT_TOKENS:
         waits += f", {rough_duration(plan.long_prompt_us / 1e6)} for {LONG_PROMPT_TOKENS:,}"
     return f"Speed: {' to '.join(speeds)} tok/s; first token in {waits}."
+
+
+def _drafts(plan: Forecast) -> list[str]:
+    if not (plan.runs and plan.demand.draft_head_bytes):
+        return []
+    if not plan.drafting_us:
+        return ["With drafts: no faster, because no memory is left for the draft head."]
+    speeds = dict.fromkeys(_rounded(plan.drafted_tokens_per_s(each)) for each in ACCEPTANCES)
+    low, high = (round(100 * each) for each in ACCEPTANCES)
+    return [
+        f"With drafts: {' to '.join(speeds)} tok/s for one user, assuming that its draft head is "
+        f"right {low} to {high} % of the time."
+    ]
 
 
 def _users(plan: Forecast) -> list[str]:

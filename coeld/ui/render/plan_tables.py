@@ -9,7 +9,7 @@ from rich.table import Table
 
 from coeld.host.durations import duration_text
 from coeld.planning.fleet import profiles
-from coeld.planning.forecast import LONG_PROMPT_TOKENS, Forecast, changes, limit
+from coeld.planning.forecast import ACCEPTANCES, LONG_PROMPT_TOKENS, Forecast, changes, limit
 from coeld.planning.memory import DeviceMemory, cached_tokens, copied_tokens
 from coeld.planning.quants import NAMES
 from coeld.planning.shape import ShapeFile
@@ -70,6 +70,7 @@ def as_json(
         "asked": plan.machines[plan.asker].name,
         "tokens_per_s": round(plan.tokens_per_s, 3),
         "best_tokens_per_s": round(plan.best_tokens_per_s, 3),
+        "drafted_tokens_per_s": _drafted_speeds(plan),
         "workload": plan.usage.summary._asdict(),
         "user_tokens_per_s": round(plan.user_tokens_per_s, 3),
         "answering_alone": plan.replica_names,
@@ -87,6 +88,12 @@ def as_json(
         ],
         "published": to_builtins(shape.published) if shape else [],
     }
+
+
+def _drafted_speeds(plan: Forecast) -> dict[str, float] | None:
+    if not plan.demand.draft_head_bytes:
+        return None
+    return {str(each): round(plan.drafted_tokens_per_s(each), 3) for each in ACCEPTANCES}
 
 
 def _memory_fields(memory: DeviceMemory, tokens: int) -> dict[str, int]:
