@@ -96,7 +96,7 @@ def random_tensor(rng: np.random.Generator, kind: Type, shape: Shape, gain: int 
 
 
 def with_outliers(name: str, kind: Type, shape: Shape, values: np.ndarray) -> np.ndarray:
-    """Changes a tensor of a model with Qwen's hidden size and Q4_0 matrices, in place."""
+    """Changes a tensor of a model with Qwen's hidden size and a Q4_0 embedding, in place."""
     role = name.removesuffix(".weight").rpartition(".")[2]
     if role == "attn_q_norm":
         values *= QUERY_GAIN
@@ -112,9 +112,11 @@ def with_outliers(name: str, kind: Type, shape: Shape, values: np.ndarray) -> np
 
 
 def _scales(kind: Type, shape: Shape, values: np.ndarray) -> np.ndarray:
-    """Returns a view of the scales, by row and block."""
+    """Returns a view of the scales, with those of the minimums, by row and block."""
     block, block_bytes = gguf.GGML_QUANT_SIZES[kind]
-    return values.view(np.float16).reshape(-1, shape[-1] // block, block_bytes // 2)[..., 0]
+    first, count = SCALES[kind][0] % (block_bytes // 2), 1 + (kind in (Type.Q4_K, Type.Q5_K))
+    blocks = values.view(np.float16).reshape(-1, shape[-1] // block, block_bytes // 2)
+    return blocks[..., first : first + count]
 
 
 def byte_pairs(size: int) -> tuple[list[str], list[str]]:
