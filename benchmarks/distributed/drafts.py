@@ -90,7 +90,7 @@ class RandomFile(Checkpoint):
         self.config = {f"{replica.architecture}.{key}": v for key, v in replica.keys.items()}
         self.config["general.architecture"] = replica.architecture
         for name, (size, listed) in replica.tensors.items():
-            kind = Type.Q4_0 if name == "token_embd.weight" else listed
+            kind = Type.Q4_0 if name.endswith("token_embd.weight") else listed
             self.tensors[name] = Tensor(
                 Path(), size, 0, tensor_bytes(kind, size),
                 lambda data, kind=kind: gguf.dequantize(data, kind), kind.name,
@@ -103,8 +103,8 @@ class RandomFile(Checkpoint):
     def read_bytes(self, name: str, start: int = 0, stop: int | None = None) -> np.ndarray:
         (count, *rest), kind = self.tensors[name].shape, Type[self.tensors[name].type]
         size = min(stop or count, count) - start, *rest
-        values = random_tensor(self._rng, kind, size, EMBEDDING_GAIN if "embd" in name else 1)
-        values = with_outliers(name, kind, size, values)
+        gain = EMBEDDING_GAIN if name == "token_embd.weight" else 1
+        values = with_outliers(name, kind, size, random_tensor(self._rng, kind, size, gain))
         values = values * np.float32(-0.1) if name.endswith("ssm_a") else values
         data = values.view(np.uint8).reshape(size[0] if rest else 1, -1)
         if name == "output.weight":
