@@ -24,6 +24,7 @@ from coeld.engine.model.offload.offloader import UNLIMITED, Offloader
 from coeld.engine.model.ort.accelerator import Accelerator
 from coeld.engine.model.ort.cpu import CpuProvider
 from coeld.engine.model.runner import Runner
+from coeld.engine.parallel.incoming import IncomingCalls
 from coeld.engine.parallel.kv_copies.copier import Copier
 from coeld.engine.parallel.kv_copies.fetcher import Fetcher
 from coeld.engine.parallel.ngram_lookup import RowLookup
@@ -33,7 +34,6 @@ from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.transport.connection import Connection, Introduction
 from coeld.engine.parallel.transport.frames import NUMERICS
 from coeld.engine.parallel.waits import WaitTuner
-from coeld.engine.parallel.worker import Worker
 from coeld.engine.serving.budget import context_of, is_survivor, lacks_kv_memory, share_memory
 from coeld.engine.serving.text.tokenizer import Context, ModelText
 from coeld.errors import NoModel, Overloaded, PeerError
@@ -290,11 +290,11 @@ class OpenModel:
         self.measure_memory()
         self.offloader.settle()
 
-    def welcome(self, connection: Connection) -> Worker:
+    def welcome(self, connection: Connection) -> IncomingCalls:
         table = self.manifest.ngram_table
         look_up = RowLookup(table, self._store, self.peers).serve if table else None
         encode, copies = self.text.images.serve, self.copier.service()
-        return Worker(self.local, self._meetings, connection, encode, look_up, copies)
+        return IncomingCalls(self.local, self._meetings, connection, encode, look_up, copies)
 
     def measure_memory(self) -> None:
         """Divide the available memory among KV cache, expert pool and GPU, from any thread."""

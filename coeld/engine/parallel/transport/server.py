@@ -41,7 +41,7 @@ log = logging.getLogger(__name__)
 
 
 class Handler(Protocol):
-    """Serves one connection. See coeld.engine.parallel.worker."""
+    """Serves one connection. See coeld.engine.parallel.incoming."""
 
     def handle(self, request: frames.Request) -> frames.PeerReply | None: ...
     def close(self) -> None: ...

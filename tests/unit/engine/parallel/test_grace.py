@@ -7,7 +7,7 @@ import threading
 import pytest
 from msgspec.structs import replace
 
-from coeld.engine.parallel.worker import Worker
+from coeld.engine.parallel.incoming import IncomingCalls
 from coeld.sizing.lot_sets import LotForm
 from lab.engines.layouts import Span
 from lab.engines.span_devices import (
@@ -29,14 +29,14 @@ CALL_DEADLINE_S = 0.2
 @pytest.fixture
 def running(monkeypatch) -> threading.Event:
     """While this is clear, B answers nothing, not even pings."""
-    event, handle = threading.Event(), Worker.handle
+    event, handle = threading.Event(), IncomingCalls.handle
     event.set()
 
     def stalling(worker, request):
         assert worker._local.me != B or event.wait(DEADLINE_S)
         return handle(worker, request)
 
-    monkeypatch.setattr(Worker, "handle", stalling)
+    monkeypatch.setattr(IncomingCalls, "handle", stalling)
     yield event
     event.set()
 

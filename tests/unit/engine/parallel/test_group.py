@@ -13,11 +13,11 @@ from msgspec import structs
 
 from coeld.engine.core.sampler import Sampler, Sampling
 from coeld.engine.model.batch import Batch, Opening, Segment
+from coeld.engine.parallel.incoming import IncomingCalls
 from coeld.engine.parallel.mesh import Mesh
 from coeld.engine.parallel.rank import Rank
 from coeld.engine.parallel.transport.client import Silence
 from coeld.engine.parallel.transport.frames import GroupPlan, RankInfo
-from coeld.engine.parallel.worker import Worker
 from coeld.engine.serving.bench.measure import logits_of
 from coeld.errors import FrameError, Interrupted, Overflowed, PeerRefused, PeerSlow
 from coeld.ids import NodeId
@@ -123,13 +123,13 @@ def test_a_lost_share_is_restored_and_no_full_page_is_computed_again(device, cou
 
 def test_a_device_that_freezes_is_the_one_that_is_blamed(device, expected, monkeypatch) -> None:
     devices = gathered([device(node, call_deadline_s=1.0) for node in (A, B, C)])
-    request, handle, thawed = half_way(devices[0]), Worker.handle, threading.Event()
+    request, handle, thawed = half_way(devices[0]), IncomingCalls.handle, threading.Event()
 
     def freezing(self, asked):
         assert self._local is not devices[1].model.local or thawed.wait(DEADLINE_S)
         return handle(self, asked)
 
-    monkeypatch.setattr(Worker, "handle", freezing)
+    monkeypatch.setattr(IncomingCalls, "handle", freezing)
     devices[0].finish()
     thawed.set()
     assert (request.listener.tokens, devices[0].failed) == (expected, [B])

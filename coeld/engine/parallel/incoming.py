@@ -37,7 +37,7 @@ SEQUENCES_MAX: Final = 64
 """At most this many sequences are open at once, which is the largest engine.requests_max."""
 
 
-class Worker:
+class IncomingCalls:
     """Runs in the connection's thread. Everything that arrives is checked before kernels see it."""
 
     def __init__(
