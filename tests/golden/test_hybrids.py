@@ -10,6 +10,7 @@ import pytest
 from coeld.engine.model import native
 from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.open_model import OpenModel
+from coeld.engine.worker.kernels import run_reference
 from coeld.importing.families import blueprint
 from coeld.importing.formats.hf_folder import HfFolder
 from coeld.importing.importer import Precision
@@ -93,7 +94,7 @@ def test_smoothed_int8_weights_stay_close(stores, name) -> None:
     model = opened(stores(name))
     print(kl := divergence(name, logits_of(model, TOKENS, ROWS.tolist())))
     assert kl <= 0.01
-    assert all(probe().error() < 1e-3 for probe in model.experts.probes().values())
+    assert all(probe().error(run_reference) < 1e-3 for probe in model.experts.probes().values())
 
 
 @each_family

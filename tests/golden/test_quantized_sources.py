@@ -9,6 +9,7 @@ from coeld.engine.model.graphs import some_experts
 from coeld.engine.model.native.sessions import CpuSession
 from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.open_model import OpenModel
+from coeld.engine.worker.kernels import run_reference
 from coeld.errors import BadModelFile
 from coeld.ids import Lot
 from coeld.importing.formats.gguf import GgufFile
@@ -78,7 +79,7 @@ def test_every_matrix_may_have_its_own_type(store, mixed, trunk_bits) -> None:
 def test_every_format_of_a_model_is_compared_with_onnx_runtime(store, mixed) -> None:
     probes = opened(store, mixed).experts.probes()
     assert {key.split(",")[0] for key in probes} == {*MIXED} - {"F16"}
-    assert max(probe().error() for probe in probes.values()) < 1e-5
+    assert max(probe().error(run_reference) for probe in probes.values()) < 1e-5
 
 
 @pytest.mark.parametrize("bits", [None, 32])

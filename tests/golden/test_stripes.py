@@ -10,6 +10,7 @@ import pytest
 
 from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.open_model import OpenModel
+from coeld.engine.worker.kernels import run_reference
 from coeld.errors import BadModelFile
 from coeld.importing.encoders.encoder_import import open_local
 from coeld.importing.families import blueprint
@@ -108,7 +109,7 @@ def test_a_lot_is_an_expert_that_onnx_runtime_computes_alike(sources, tmp_path, 
     manifest, store = model.manifest, Store(tmp_path)
     assert manifest.shape.stripes == STRIPES.get(source, 3)
     for probe in model.experts.probes().values():
-        assert max(probe().error(), probe().error(in_numpy=True)) < 0.03
+        assert max(probe().error(run_reference), probe().error(None)) < 0.03
     x = np.random.default_rng(0).normal(size=(3, manifest.shape.hidden)).astype("f4")
     session = ort.InferenceSession(store.blob_path(manifest.experts[1][2]), _shared_threads())
     (expected,) = session.run(None, {"x": x, "gate": np.ones((3, 1), "f4")})

@@ -4,6 +4,7 @@ import os
 from statistics import geometric_mean
 from typing import assert_never
 
+from coeld.compression.rows import Rows
 from coeld.engine.model.native import set_threads, use
 from coeld.engine.model.native.sessions import CpuSession
 from coeld.engine.model.worker_messages import (
@@ -19,6 +20,11 @@ from coeld.host.cpu.contention import runnable_time
 from coeld.wire.ipc.kernels import ROWS
 
 
+def run_reference(request: RunReference) -> Rows:
+    session = CpuSession(request.model, *request.names, gated=request.gated)
+    return session.run(request.x.values, request.columns)
+
+
 class KernelWorker:
     """Computes as the engine does: with its kernels, and as many threads."""
 
@@ -30,8 +36,8 @@ class KernelWorker:
 
     def handle(self, request: KernelRequest) -> object:
         match request:
-            case RunReference(model, x, columns, names, gated):
-                return PackedArray.of(CpuSession(model, *names, gated=gated).run(x.values, columns))
+            case RunReference():
+                return PackedArray.of(run_reference(request))
             case TimeKernels(clock_mhz, backend):
                 began = runnable_time(os.getpid())
                 kernels = measure(clock_mhz, backend=backend)
