@@ -139,6 +139,8 @@ class ControlBus:
                 self._group = group
                 for broker in self._brokers:
                     self._listen_at(broker[:2], give_up_s=None, external=broker)
+                for address in filter(None, self._wanted.values()):  # they came since `start`
+                    self._listen_at(address, give_up_s=GIVE_UP_S)
                 while True:  # seeds are an introduction: return to them when no device is reached
                     if self._broker and not any(link.node for link in self._links.values()):
                         await self._listen_at_seeds()
