@@ -131,7 +131,7 @@ def test_who_stays_gets_the_new_key_and_who_is_removed_does_not(
             assert (status, reason in said) == (1, True), said
         assert swarm_key.read(first.folder / "state").key == old.key
         status, said = remove("stolen", "--yes")
-        assert (status, "coeld join): asleep." in said) == (0, True), said
+        assert (status, "join again: asleep." in said) == (0, True), said
         stolen.wait(lambda status: alive(status) == 1, 10)
         for device in (first, second):
             device.wait(lambda status: alive(status) == 2, 10)

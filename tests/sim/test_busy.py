@@ -189,7 +189,7 @@ def test_a_throttled_board_is_measured_before_it_is_believed(idle_speed, moves_m
                 neurons = 1000 if world.now < hot_s else 400
                 speed.add(shares(layout.primary, qwen().experts)[slow.id], neurons, SAMPLE_NS)
         elif speed.is_stale:
-            speed.remeasure(lambda: idle_speed)
+            speed.correct(idle_speed)
         if idle_speed == 1 and slow.id not in layout.holders - other.table.absent:
             hot_s = world.now + 60
         live(world, slow, Pace(round(100 * speed.factor)), 4, step_s=4)

@@ -92,7 +92,7 @@ def test_batches_have_the_rows_of_the_checkpoint_and_prompts_are_read_ahead(swar
     for length in 7, 90, 171:
         device.submit(5, random_tokens(Random(length), length))
     assert device.ask(5, [*PROMPT, 9, 9], cache_prompt=True).stats.reused > 0
-    monkeypatch.setattr(device.scheduler, "_draft", lambda r: [3, 4, 5] if r.generated else [])
+    monkeypatch.setattr(device.scheduler, "_draft", lambda r, _: [3, 4, 5] if r.generated else [])
     device.ask(8, PROMPT[:45])
     assert any(segment.draft for segment in checked)
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("ngrams")]
