@@ -70,19 +70,21 @@ class TextEncoders:
                 yield from self._embed(manifest, command, reply)
             finally:
                 self._in_use.remove(manifest)
+            if self._open.get(command.model) != manifest:
+                self._release()
         except FAILURES as exc:
             reply.send(Failure.of(exc))
-        self._release()
+            self._release()
 
     def _embed(self, manifest: EncoderManifest, command: RunEncoder, reply: Reply) -> Steps:
         counts: list[int] = []
         truncated: list[int] = []
         key, options = manifest.hash, (command.truncate, command.query, command.tokens_max)
-        self._load(manifest)
+        self._load(key, manifest)
         for index, text in enumerate(command.texts):
             if reply.cancelled.is_set():
                 return
-            self._load(manifest)  # another request may have ended the worker
+            self._load(key, manifest)  # another request may have ended the worker
             encoded = self._worker.call(EncodeText(key, index, text, *options), EncodedText)
             reply.send(Vector(encoded.vector))
             counts.append(encoded.tokens)
@@ -118,9 +120,9 @@ class TextEncoders:
             self._in_worker = {}
         return self._in_worker
 
-    def _load(self, manifest: EncoderManifest) -> None:
-        if manifest.hash not in self._loaded():
-            self._use(self._in_worker | {manifest.hash: manifest})
+    def _load(self, key: str, manifest: EncoderManifest) -> None:
+        if key not in self._loaded():
+            self._use(self._in_worker | {key: manifest})
 
     def _release(self) -> None:
         """Close the models in the worker that are neither open nor in use."""

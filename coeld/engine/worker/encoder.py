@@ -75,7 +75,8 @@ class Encoder:
     def embed(self, tokens: Sequence[int]) -> list[float]:
         """Return the vector for the result of `tokens`."""
         (vector,) = self._session.run(None, {"tokens": np.array(tokens, np.int64)})
-        return [round(value, DIGITS) for value in vector.tolist()]
+        rounded: list[float] = vector.astype(np.float64).round(DIGITS).tolist()
+        return rounded
 
     def pair(
         self, query: str, document: str, truncate: bool, param: str = "documents"
