@@ -16,6 +16,7 @@ from typing import NamedTuple
 import psutil
 
 from coeld.store.store import default_store
+from coeld.trust import swarm_key
 from lab.daemons import driver
 from lab.daemons.agents import Daemon, running
 from lab.daemons.lab_swarm import LabDevice, swarm_in_lab
@@ -70,7 +71,11 @@ def row(device: LabDevice, used: Counters, minutes: float) -> str:
 
 
 def row_without_model(folder: Path) -> str:
+    """Measure a member of another encrypted swarm, whose store is empty."""
     device = Daemon(folder / "no model", folder / "store")
+    device.set(network={"mqtt_port": driver.free_ports(1)[0], "host": "localhost"})
+    device.state.mkdir(mode=0o700)
+    swarm_key.write(device.state, swarm_key.SwarmKey(device.default_swarm, swarm_key.new_key()))
     with running(device):
         device.wait(lambda status: status["engine"]["pid"])
         time.sleep(10)
