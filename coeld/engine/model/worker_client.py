@@ -196,9 +196,9 @@ class OnDemandWorker:
 
     def end(self, after_idle_s: float = 0.0) -> None:
         """End the process if no call runs, and none has for so long."""
-        if self._lock.acquire(blocking=False):
-            if time.monotonic() - self._idle_from_s >= after_idle_s:
-                self._close()
+        is_due = time.monotonic() - self._idle_from_s >= after_idle_s
+        if is_due and self._lock.acquire(blocking=False):
+            self._close()
             self._lock.release()
 
     def _close(self) -> None:

@@ -143,7 +143,7 @@ def test_a_worker_survives_a_bad_request_and_ends_when_idle(worker, monkeypatch)
     later_s = time.monotonic() + worker_client.IDLE_S
     with monkeypatch.context() as patch:
         patch.setattr(time, "monotonic", lambda: later_s)
-        worker.end(worker_client.IDLE_S)
+        end_idle_workers()
     assert (worker.pid, psutil.pid_exists(pid)) == (None, False)
 
 
