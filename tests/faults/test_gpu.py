@@ -2,6 +2,7 @@
 
 import sys
 import time
+from contextlib import suppress
 from unittest.mock import patch
 
 import psutil
@@ -32,6 +33,16 @@ def offer(status):
     return status["node"]["members"][0]["gpu"]
 
 
+def gpu_workers(device: Device) -> list[psutil.Process]:
+    """Leave out a worker that measures the kernels, which comes and goes."""
+    (engine,), found = device.children(), []
+    for worker in engine.children():
+        with suppress(psutil.NoSuchProcess):
+            if any("coeld-gpu" in each.path for each in worker.memory_maps()):
+                found.append(worker)
+    return found
+
+
 def test_a_daemon_offers_its_gpu_and_outlives_it(tmp_path, tiny_store) -> None:
     device = daemon(tmp_path, tiny_store, "on")
     began_s = time.monotonic()
@@ -45,17 +56,16 @@ def test_a_daemon_offers_its_gpu_and_outlives_it(tmp_path, tiny_store) -> None:
         text, on_gpu = answer(device)
         assert on_gpu
         device.wait(lambda status: status["engine"]["gpu"]["resident_bytes"])
-        workers = psutil.Process(status["engine"]["pid"]).children()
-        worker = min(workers, key=psutil.Process.create_time)  # a later one measures the kernels
+        (worker,) = gpu_workers(device)
         worker.kill()
         assert answer(device) == (text, False)
         status = device.wait(lambda status: not offer(status))
         assert (status["engine"]["gpu"]["state"], status["engine"]["restarts"]) == ("failed", 0)
         assert "the GPU is left out after a failure" in device.log
         device.wait(offer)
-        children = device.children(with_workers=True)
+        children = [*device.children(), *gpu_workers(device)]
         code, stop_s = device.stop()
-        assert (code, len(children) >= 2) == (0, True)
+        assert (code, len(children)) == (0, 2)
         assert stop_s < start_s / 2
         _gone, left = psutil.wait_procs(children, 20)
         assert all(each.status() == psutil.STATUS_ZOMBIE for each in left)
