@@ -75,6 +75,15 @@ def path_of(device, prompt=PROMPT) -> list[Prefix]:
     return kv.copies.path_of(kv.formats[device.scheduler.kv_bits], prompt)
 
 
+def make_old(prompt, owner, standby) -> None:
+    """The owner comes first: whenever it learns that the sequence has ended, it tells the standby
+    when the conversation was last used."""
+    for each in owner, standby:
+        for prefix in path_of(each, prompt):
+            prefix.used_s -= 2 * copies.COPY_HANDICAP_S
+        assert copied(owner)
+
+
 def spilled_pages(device, prompt=PROMPT) -> list[bool]:
     return [bool(each.spilled) for each in path_of(device, prompt)]
 
@@ -125,8 +134,7 @@ def test_nothing_is_written_until_a_conversation_in_use_lacks_memory(spilling, t
     turn(asked, OTHER)
     assert written(owner, asked)
     kv.cached_bytes_max = kv.bytes
-    for prefix in kv.copies.longest():
-        prefix.used_s -= 2 * copies.COPY_HANDICAP_S
+    make_old(OTHER, owner, asked)
     turn(asked, PROMPT[:100])
     assert written(owner, asked)
     assert coverage(asked).protected_tokens == PAGE_TOKENS
@@ -161,8 +169,7 @@ def test_an_old_conversation_gives_its_blocks_to_one_in_use(pair, tmp_path) -> N
         turn(asked, prompt)
     assert written(owner, asked)
     old_bytes = sum(extent.bytes for each in path_of(asked, OTHER) for extent in each.extents)
-    for prefix in path_of(asked, OTHER):
-        prefix.used_s -= 2 * copies.COPY_HANDICAP_S
+    make_old(OTHER, owner, asked)
     turn(asked, PROMPT)
     assert written(owner, asked)
     assert (any(spilled_pages(asked, OTHER)), all(spilled_pages(asked))) == (False, True)
