@@ -88,7 +88,11 @@ ALWAYS float total(Eight a, Eight b)
 }
 
 /* Values from `at` on of an array of float32, or of bfloat16: the upper halves of float32. */
+#ifdef __FMA__ /* GCC does not always find this instruction */
+#define WIDENED(h) ((Eight)((Places)_mm256_cvtepu16_epi32(_mm_loadu_si128((const void *)(h))) << 16))
+#else
 #define WIDENED(h) ((Eight)((Places){(h)[0], (h)[1], (h)[2], (h)[3], (h)[4], (h)[5], (h)[6], (h)[7]} << 16))
+#endif
 #define EIGHT_OF(values, halved, at) \
     ((halved) ? WIDENED((const uint16_t *)(values) + (at)) : AT((const float *)(values) + (at)))
 
@@ -112,9 +116,11 @@ ALWAYS float total_of_fours(const float32x4_t *sums)
     return (four[0] + four[2]) + (four[1] + four[3]);
 }
 
-/* Four rows of `a` times four tokens, which share the loading and widening. The registers hold a quarter of the partial
- * sums, so there are four passes. */
-ALWAYS void dots_of_four(const void *a, int halved, const float *const *b, int64_t n, float *out, int64_t stride)
+enum { TOKENS_AT_ONCE = 4 };
+
+/* Four rows of `a` times several tokens, which share the loading and widening. The registers hold a quarter of the
+ * partial sums, so there are four passes. */
+ALWAYS void shared_dots(int tokens, const void *a, int halved, const float *const *b, int64_t n, float *out, int64_t stride)
 {
     float32x4_t quarters[16][4];
 #pragma GCC unroll 1
@@ -122,13 +128,13 @@ ALWAYS void dots_of_four(const void *a, int halved, const float *const *b, int64
         float32x4_t sums[16] = {0};
         for (int64_t i = 4 * quarter; i < n; i += 16)
 #pragma GCC unroll 16
-            for (int j = 0; j < 16; j++)
+            for (int j = 0; j < 4 * tokens; j++)
                 sums[j] = vfmaq_f32(sums[j], four_of(a, halved, j % 4 * n + i), vld1q_f32(b[j / 4] + i));
 #pragma GCC unroll 16
-        for (int j = 0; j < 16; j++)
+        for (int j = 0; j < 4 * tokens; j++)
             quarters[j][quarter] = sums[j];
     }
-    for (int j = 0; j < 16; j++)
+    for (int j = 0; j < 4 * tokens; j++)
         out[j / 4 * stride + j % 4] = total_of_fours(quarters[j]);
 }
 
@@ -155,6 +161,31 @@ ALWAYS void add_fused(Eight *sums, Eight a, Eight b)
     for (int i = 0; i < 8; i++)
         (*sums)[i] = fused(a[i], b[i], (*sums)[i]);
 #endif
+}
+
+enum { TOKENS_AT_ONCE = 3 };
+
+/* As on Arm, in two passes. Each prefetches two of the next four rows. */
+ALWAYS void shared_dots(int tokens, const void *a, int halved, const float *const *b, int64_t n, float *out, int64_t stride)
+{
+    Eight halves[4 * TOKENS_AT_ONCE][2];
+#pragma GCC unroll 1
+    for (int half = 0; half < 2; half++) {
+        Eight sums[4 * TOKENS_AT_ONCE] = {0};
+        for (int64_t i = 8 * half; i < n; i += 16) {
+            __builtin_prefetch((const char *)a + ((4 + 2 * half) * n + 2 * i) * (halved ? 2 : 4), 0, 2);
+            if (!halved)
+                __builtin_prefetch((const float *)a + (4 + 2 * half) * n + 2 * i + 16, 0, 2);
+#pragma GCC unroll 12
+            for (int j = 0; j < 4 * tokens; j++)
+                add_fused(&sums[j], EIGHT_OF(a, halved, j / tokens * n + i), AT(b[j % tokens] + i));
+        }
+#pragma GCC unroll 12
+        for (int j = 0; j < 4 * tokens; j++)
+            halves[j][half] = sums[j];
+    }
+    for (int j = 0; j < 4 * tokens; j++)
+        out[j % tokens * stride + j / tokens] = total(halves[j][0], halves[j][1]);
 }
 
 ALWAYS void whole_dots(int rows, const void *a, int halved, int64_t stride, const float *b, int64_t n, float *out)
@@ -202,21 +233,23 @@ ALWAYS void float_products(const uint8_t *weights, int halved, int64_t count, co
     for (int64_t j = 0, some; j < count; j += some) {
         const uint8_t *w = weights + j * k * (halved ? 2 : 4);
         some = j + 4 <= count ? 4 : 1;
-        int64_t i = 0;
-#ifdef __aarch64__
-        for (; some == 4 && k % 16 == 0 && i + 4 <= n; i += 4) {
-            const float *x[4];
-            for (int t = 0; t < 4; t++)
+        const int64_t most = some == 4 && k % 16 == 0 ? TOKENS_AT_ONCE : 1;
+        for (int64_t i = 0; i < n; i += most) {
+            const int64_t tokens = n - i < most ? n - i : most;
+            const float *x[TOKENS_AT_ONCE];
+            for (int t = 0; t < tokens; t++)
                 x[t] = rows->x + (which ? which[i + t] : i + t) * k;
-            dots_of_four(w, halved, x, k, out + i * stride + j, stride);
-        }
-#endif
-        for (; i < n; i++) {
-            const float *x = rows->x + (which ? which[i] : i) * k;
-            if (some == 4)
-                dots(4, w, halved, k, x, k, out + i * stride + j);
+            float *to = out + i * stride + j;
+            if (tokens == TOKENS_AT_ONCE) /* constants, so that the sums stay in registers */
+                shared_dots(TOKENS_AT_ONCE, w, halved, x, k, to, stride);
+            else if (tokens == 3)
+                shared_dots(3, w, halved, x, k, to, stride);
+            else if (tokens == 2)
+                shared_dots(2, w, halved, x, k, to, stride);
+            else if (some == 4)
+                dots(4, w, halved, k, x[0], k, to);
             else
-                dots(1, w, halved, k, x, k, out + i * stride + j);
+                dots(1, w, halved, k, x[0], k, to);
         }
     }
 }
