@@ -5,6 +5,7 @@ hands over and says goodbye to the swarm, so that others take over while it clea
 """
 
 import asyncio
+import codecs
 import contextlib
 import gc
 import logging
@@ -202,6 +203,7 @@ def up(config: Config, engine_command: tuple[str, ...] = ENGINE_COMMAND) -> None
     use_one_heap()
     configure_logging()
     catalogue()  # it is read once, and requests look names up in it
+    codecs.lookup("idna")  # else the first host name would import it on the event loop
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.get_loop().set_exception_handler(report_loop_error)
