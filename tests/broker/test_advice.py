@@ -52,6 +52,11 @@ def verdict(device: Device, words: str) -> dict[str, Any]:
     return found["verdict"]
 
 
+def code_in(printed: str) -> str:
+    """Standard output comes first. A warning on standard error may follow."""
+    return json.JSONDecoder().raw_decode(printed)[0]["code"]
+
+
 def assert_forgotten(attic: Device, coeld: Command) -> None:
     verdict(attic, "can answer on this device")
     status = attic.status()
@@ -87,7 +92,7 @@ def test_an_unplugged_member_is_named_is_removed_and_joins_again(
 
         found = verdict(kitchen.start(), "This device was removed")
         assert "`coeld invite` on attic" in found["advice"]
-        code = json.loads(coeld(attic, "coeld invite --json")[1])["code"]
+        code = code_in(coeld(attic, "coeld invite --json")[1])
         assert coeld(kitchen, found["command"].replace("CODE", f"{code} --at {address}"))[0] == 0
         for device in (attic, kitchen):
             verdict(device, "can answer on a swarm of 2")
@@ -137,7 +142,7 @@ def test_a_device_with_too_little_memory_invites_an_empty_one(
     with running(small, empty):
         assert "`coeld join CODE` here" in verdict(empty, "unavailable: No model")["advice"]
         found = verdict(small, "unavailable: This device has too little memory")
-        code = json.loads(coeld(small, f"{found['command']} --json")[1])["code"]
+        code = code_in(coeld(small, f"{found['command']} --json")[1])
         assert coeld(empty, f"coeld join {code} --at 127.0.0.1:{port}")[0] == 0
         for device in (small, empty):
             verdict(device, "can answer on a swarm of 2")
