@@ -445,7 +445,9 @@ def _split(usage: Usage) -> dict[str, float]:
 
 
 def _pruning(request: Request) -> dict[str, Any]:
-    """Describe how the prompt was pruned, or why it was not."""
+    """Describe how the prompt was pruned, or why it was not. `experts` has the pruned tokens'
+    nominal experts per layer. `pages` counts the KV pages in pruned windows, over all layers and
+    heads, and `skipped_pages` those not read."""
     pruning = None if request.unpruned_reason else request.pruning
     return {
         "pruned": pruning is not None,
@@ -458,7 +460,12 @@ def _pruning(request: Request) -> dict[str, Any]:
 
 
 def _wire(request: Request, shape: Shape) -> dict[str, float]:
-    """Sum up the size of the transfers, the precision that they lost, and the rows saved."""
+    """Sum up the size of the transfers, the precision that they lost, and the rows saved.
+
+    Bytes are activations to and from the coordinator: as sent, unpacked, and estimated for an exact
+    request. Token rows are those that groups have all-reduced, two for a token and layer. Pairs are
+    the prompt's expert rows: all in an exact request, and those not computed. Fused rows were
+    borrowed, and patches are those of images among them."""
     patches = request.images.fused_patches if request.images else 0
     limits = request.pruning.experts if request.pruning else b""
     skipped = request.stats.pruned_tokens * limits.count(0) * (shape.top_k // shape.slices)
