@@ -9,7 +9,7 @@ import pytest
 from lab.daemons.agents import ROOT
 
 PREVIOUS = "2bc6aa98"
-"""This is the last release, 0.3.0."""
+"""This is the release before the present one, 0.3.0."""
 SOURCES = ROOT / ".demo"
 
 
