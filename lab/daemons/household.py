@@ -22,13 +22,13 @@ class HomeDevice(LabDevice):
         self.set()
 
     def coeld(self, *words: str) -> str:
-        """What that command prints on this device. Raises driver.Failed."""
+        """The standard output of that command on this device. Raises driver.Failed."""
         command = [driver.COELD, *words, "--config", self.config]
-        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         process = self.spawn(command, text=True, **pipes)
-        output, _ = process.communicate(timeout=PATIENCE_S)
+        output, errors = process.communicate(timeout=PATIENCE_S)
         if process.returncode:
-            raise driver.Failed(f"`coeld {words[0]}` failed on {self.name}: {output}")
+            raise driver.Failed(f"`coeld {words[0]}` failed on {self.name}: {output}{errors}")
         return output
 
     def join(self, inviter: "HomeDevice") -> None:
