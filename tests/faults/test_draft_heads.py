@@ -26,7 +26,7 @@ def answer(device: driver.Device) -> tuple[str, dict]:
     return text, chunks[-1]["usage"]["x_coeld"]["decode_split"]
 
 
-def test_a_head_that_one_member_adds_is_shared_by_all(tmp_path, monkeypatch) -> None:
+def test_a_head_that_one_member_adds_is_shared_by_all(tmp_path, monkeypatch, capsys) -> None:
     store = Store(tmp_path / "store")
     folder = write_predictable(tmp_path / "m", "qwen3_5_moe", mismatch_gain=0, experts=64)
     add = ["model", "add", str(folder), "--store", str(store.root)]
@@ -58,6 +58,11 @@ def test_a_head_that_one_member_adds_is_shared_by_all(tmp_path, monkeypatch) -> 
         blobs = store.manifest("m").blobs()
         assert becomes(lambda: all(Store(root).has(ref) for root in roots for ref in blobs))
         assert becomes(lambda: "drafts were right" in overview(get_status(third.socket), 0))
+        at_second, report = ["--config", str(second.config)], tmp_path / "report.md"
+        assert main(["bench", "--swarm", *at_second]) == 0
+        assert "In the swarm, drafts were right" in " ".join(capsys.readouterr().out.split())
+        main(["doctor", "--report", str(report), *at_second])
+        assert "drafts were right" in " ".join(report.read_text().split())
         (stage,) = get_status(second.socket).node.routes.stages
         next(d for d in (first, third) if get_status(d.socket).node.me in stage.devices).kill()
         assert becomes(drafts)
