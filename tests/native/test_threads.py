@@ -18,7 +18,7 @@ SANITIZERS = {"address,undefined": "libasan.so", "thread": "libtsan.so"}
 HANG_S = 500
 SANITIZED = """
 import pathlib, sys
-from coeld.engine import native
+from coeld.engine.model import native
 native.library = lambda: sys.argv[1]
 from tests.native.threaded import THREADS, logits
 folder = pathlib.Path(sys.argv[2])
