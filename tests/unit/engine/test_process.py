@@ -233,7 +233,8 @@ def test_a_model_with_a_damaged_part_is_not_opened_until_it_is_whole(
 def test_a_model_that_finds_no_room_in_memory_is_not_opened(agent, tiny) -> None:
     used = int(Path(f"/proc/{agent.process.pid}/statm").read_text().split()[0]) * mmap.PAGESIZE
     _now, most = resource.prlimit(agent.process.pid, resource.RLIMIT_AS)
-    resource.prlimit(agent.process.pid, resource.RLIMIT_AS, (used, most))
+    limit = used // 2  # so that nothing that the engine frees meanwhile makes room
+    resource.prlimit(agent.process.pid, resource.RLIMIT_AS, (limit, most))
     agent.say("open", model="tiny", hash="")
     failed = agent.hear("opened", "failed")
     assert failed["ev"] == "failed"
