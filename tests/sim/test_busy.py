@@ -7,7 +7,6 @@ import pytest
 
 from coeld.agent.forwarding.choice import candidates
 from coeld.engine.model.work_speed import SAMPLE_NS, WorkSpeed
-from coeld.host.cpu.contention import RunnableTime
 from coeld.sizing.facts import FULL_PACE, CoreShare, Pace
 from coeld.swarm.auction_status import describe_auction
 from coeld.swarm.deployment.cost import CostModel
@@ -180,7 +179,7 @@ def test_a_throttled_board_is_measured_before_it_is_believed(idle_speed, moves_m
     world.start_all()
     world.run(900)
     other, *_, slow = world.up()
-    speed, throttled_s = WorkSpeed(lambda: world.now, RunnableTime), world.now + 20
+    speed, throttled_s = WorkSpeed(lambda: world.now, dict), world.now + 20
     first, hot_s = other.table.layout.generation, throttled_s
     while world.now < throttled_s + hours * 3600:
         layout = other.table.layout

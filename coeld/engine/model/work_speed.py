@@ -15,7 +15,7 @@ from functools import lru_cache
 from statistics import median
 from typing import Final
 
-from coeld.host.cpu.contention import RunnableTime, runnable_time
+from coeld.host.cpu.contention import ThreadTimes, runnable_between, thread_times
 
 SAMPLE_NS: Final = 250_000_000
 SAMPLES: Final = 3
@@ -37,7 +37,7 @@ class WorkHistory:
     recent: deque[float] = field(default_factory=lambda: deque(maxlen=SAMPLES))
     neurons: int = 0
     took_ns: int = 0
-    began: RunnableTime | None = None
+    began: ThreadTimes | None = None
 
 
 class WorkSpeed:
@@ -46,9 +46,9 @@ class WorkSpeed:
     def __init__(
         self,
         clock: Callable[[], float] = time.monotonic,
-        runnable: Callable[[], RunnableTime] = lambda: runnable_time(os.getpid()),
+        times: Callable[[], ThreadTimes] = lambda: thread_times(os.getpid()),
     ) -> None:
-        self._clock, self._runnable = clock, runnable
+        self._clock, self._times = clock, times
         self._history = lru_cache(KINDS_MAX)(lambda _kind: WorkHistory())
         self.factor = 1.0
         """This is the present speed over the best, or 1 unless it is clearly lower."""
@@ -69,13 +69,13 @@ class WorkSpeed:
         """Add a pass. Only passes of the same `kind` are compared."""
         history = self._history(kind)
         if history.began is None:
-            history.began, history.neurons, history.took_ns = self._runnable(), 0, 0
+            history.began, history.neurons, history.took_ns = self._times(), 0, 0
             return
         history.neurons += neurons
         history.took_ns += took_ns
         if history.took_ns >= SAMPLE_NS:
             began, history.began = history.began, None
-            if self._runnable().since(began).share >= UNCONTENDED_SHARE:
+            if runnable_between(began, self._times()).share >= UNCONTENDED_SHARE:
                 self._compare(history)
 
     def _compare(self, history: WorkHistory) -> None:

@@ -16,7 +16,7 @@ from coeld.engine.model.worker_messages import (
     TimeThreads,
 )
 from coeld.engine.worker.timing import MAKERS, measure
-from coeld.host.cpu.contention import runnable_time
+from coeld.host.cpu.contention import runnable_between, thread_times
 from coeld.wire.ipc.kernels import ROWS
 
 
@@ -39,9 +39,9 @@ class KernelWorker:
             case RunReference():
                 return PackedArray.of(run_reference(request))
             case TimeKernels(clock_mhz, backend):
-                began = runnable_time(os.getpid())
+                began = thread_times(os.getpid())
                 kernels = measure(clock_mhz, backend=backend)
-                return kernels, runnable_time(os.getpid()).since(began).share
+                return kernels, runnable_between(began, thread_times(os.getpid())).share
             case TimeThreads():
                 runs = MAKERS["experts"](), MAKERS["attention"]()
                 return geometric_mean(run(rows).us for run in runs for rows in (ROWS[0], ROWS[-1]))

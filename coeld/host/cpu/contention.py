@@ -26,13 +26,12 @@ class RunnableTime(NamedTuple):
     running_ns: int = 0
     waiting_ns: int = 0
 
-    def since(self, earlier: "RunnableTime") -> "RunnableTime":
-        """Threads that have ended take their times with them, so a difference may be too low."""
-        return RunnableTime(*(max(0, now - then) for now, then in zip(self, earlier, strict=True)))
-
     @property
     def share(self) -> float:
         return self.running_ns / sum(self) if self.waiting_ns else 1.0
+
+
+ThreadTimes = dict[str, RunnableTime]
 
 
 class CpuTicks(NamedTuple):
@@ -41,28 +40,40 @@ class CpuTicks(NamedTuple):
     own: int
 
 
-def runnable_time(pid: int, root: Path = ROOT) -> RunnableTime:
-    """Add up the threads of a process. Both times are 0 if the kernel does not keep them."""
-    rows = [fields[:2] for fields in _of_threads(pid, "schedstat", root) if fields]
-    return RunnableTime(*(sum(map(int, column)) for column in zip(*rows, strict=True)))
+def thread_times(pid: int, root: Path = ROOT) -> ThreadTimes:
+    """Return the times of a process by thread id, or none if the kernel does not keep them."""
+    rows = _of_threads(pid, "schedstat", root)
+    return {thread: RunnableTime(*map(int, row[:2])) for thread, row in rows.items() if row}
+
+
+def runnable_between(earlier: ThreadTimes, later: ThreadTimes) -> RunnableTime:
+    """Add up the threads that still exist. A thread's waiting counts in proportion to its work:
+    one that only wakes up, as all do after SIGCONT, waits for those that compute."""
+    threads = []
+    for thread, now in later.items():
+        then = earlier.get(thread, RunnableTime())
+        threads.append(RunnableTime(*(max(0, a - b) for a, b in zip(now, then, strict=True))))
+    busiest_ns = max([1, *(each.running_ns for each in threads)])
+    waiting_ns = sum(each.waiting_ns * each.running_ns for each in threads) // busiest_ns
+    return RunnableTime(sum(each.running_ns for each in threads), waiting_ns)
 
 
 class ContentionSensor:
     def __init__(self, root: Path = ROOT) -> None:
         self._root = root
-        self._last: tuple[int, CpuTicks, RunnableTime] | None = None
+        self._last: tuple[int, CpuTicks, ThreadTimes] | None = None
         self._share = self._at_work = 1.0
         """The second is kept while the load lasts: full CPUs do not show how many want them."""
 
     def share(self, engine_pid: int, cpus: Collection[int], threads: int) -> float:
         """Return the part of their time that the engine's threads can get, from 0 to 1."""
-        now = engine_pid, self._ticks(engine_pid, cpus), runnable_time(engine_pid, self._root)
+        now = engine_pid, self._ticks(engine_pid, cpus), thread_times(engine_pid, self._root)
         if self._last is None or self._last[0] != engine_pid or now[1].total < self._last[1].total:
             self._last = now
         ticks = CpuTicks(*(new - old for new, old in zip(now[1], self._last[1], strict=True)))
         if ticks.total < INTERVAL_TICKS_MIN * len(cpus):
             return self._share
-        runnable, self._last = now[2].since(self._last[2]), now
+        runnable, self._last = runnable_between(self._last[2], now[2]), now
         others = max(0, ticks.busy - ticks.own)
         fair_share = 1 / (min(1, threads / len(cpus)) + others / ticks.total)
         if fair_share >= CONTENDED_BELOW:
@@ -90,14 +101,14 @@ class ContentionSensor:
             pid = pids.pop()
             fields = text(f"{self._root}/proc/{pid}/stat").rpartition(")")[2].split()
             counted[pid] = sum(map(int, fields[11:15:2]))  # utime and cutime
-            for children in _of_threads(pid, "children", self._root):
+            for children in _of_threads(pid, "children", self._root).values():
                 pids.update(map(int, children))
         return sum(counted.values())
 
 
-def _of_threads(pid: int, file: str, root: Path) -> list[list[str]]:
+def _of_threads(pid: int, file: str, root: Path) -> dict[str, list[str]]:
     try:
         with os.scandir(f"{root}/proc/{pid}/task") as threads:
-            return [text(f"{thread.path}/{file}").split() for thread in threads]
+            return {thread.name: text(f"{thread.path}/{file}").split() for thread in threads}
     except OSError:  # it has ended
-        return []
+        return {}

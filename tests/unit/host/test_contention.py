@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from coeld.host.cpu.contention import ContentionSensor, runnable_time
+from coeld.host.cpu.contention import ContentionSensor, RunnableTime, runnable_between, thread_times
 from coeld.host.sensors import Sensors, Speeds
 from tests.faults.test_swarm import poll
 
@@ -69,7 +69,21 @@ def test_the_share_at_work_is_kept_until_the_load_ends(tmp_path):
 def test_a_system_without_these_files_counts_as_idle(tmp_path):
     sensor = ContentionSensor(tmp_path)
     assert [sensor.share(ENGINE, [0], 1) for _ in range(2)] == [1, 1]
-    assert runnable_time(ENGINE, tmp_path).share == 1
+    assert runnable_between({}, thread_times(ENGINE, tmp_path)).share == 1
+
+
+@pytest.mark.parametrize(
+    ("threads", "share"),
+    [
+        ([(1000, 1000)] * 4, 0.5),
+        ([(1000, 0), *[(5, 500)] * 4], 0.99),
+        ([(1000, 1000), *[(5, 0)] * 4], 0.5),
+    ],
+)
+def test_only_the_waiting_of_threads_that_compute_counts(threads, share):
+    later = {str(n): RunnableTime(7 + ran, 9 + waited) for n, (ran, waited) in enumerate(threads)}
+    earlier = dict.fromkeys([*later, "ended"], RunnableTime(7, 9))
+    assert runnable_between(earlier, later).share == pytest.approx(share, abs=0.01)
 
 
 def test_slow_work_lowers_the_pace_without_blaming_other_programs(tmp_path):

@@ -10,7 +10,7 @@ from lab.engines.span_devices import A, B, gathered
 class Processor:
     def __init__(self):
         self.now_s, self.times = 0.0, RunnableTime()
-        self.speed = WorkSpeed(lambda: self.now_s, lambda: self.times)
+        self.speed = WorkSpeed(lambda: self.now_s, lambda: {"1": self.times})
         self.work(100)
 
     def work(self, neurons, samples=SAMPLES, kind="alone", waiting_ns=0):
