@@ -18,6 +18,7 @@ from coeld.agent.api.server.keys import Keys
 from coeld.agent.joining.membership import Membership
 from coeld.agent.joining.state import Session
 from coeld.agent.support.http_client import HttpPeer
+from coeld.host.disk_threads import flush_state_writes
 from coeld.host.state_dir import next_identity
 from coeld.settings.config import Config
 from coeld.settings.network import NetworkSettings, SwarmSettings
@@ -66,6 +67,7 @@ class Device:
         if self.task:
             self.task.cancel()
             await asyncio.wait([self.task])
+            await flush_state_writes()
 
     @property
     def key(self) -> str | None:

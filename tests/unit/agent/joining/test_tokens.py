@@ -12,6 +12,7 @@ from msgspec import structs
 from coeld.agent.joining import tokens, unattended
 from coeld.agent.joining.token_search import JoinerInfo, exchange
 from coeld.errors import BadRequest
+from coeld.host.disk_threads import flush_state_writes
 from coeld.trust import swarm_key
 from coeld.trust.join_token import Token, new_token
 from tests.fakes.bus import eventually
@@ -42,8 +43,8 @@ def test_devices_that_start_together_form_one_swarm(run, caplog: pytest.LogCaptu
         settings = {"token": token.text, "neighbours": tuple(d.address for d in devices)}
         await united(*(device.start(**settings) for device in devices))
         assert [device.restarts for device in devices] == [1, 1, 1]
-        stored = swarm_key.read(devices[0].folder)
         await devices[0].stop()
+        stored = swarm_key.read(devices[0].folder)
         await united(devices[0].start(**settings), *devices)
         kept = swarm_key.read(devices[0].folder)  # a merge under way may still add a neighbour
         assert structs.replace(kept, neighbours=stored.neighbours) == stored
@@ -217,6 +218,7 @@ def test_a_token_expires_on_a_clock_that_stays_in_1970(run, monkeypatch) -> None
         clock.monotonic = lambda: 3600.0
         with pytest.raises(BadRequest, match="expired"):
             await join()
+        await flush_state_writes()
         assert swarm_key.read(member.folder).token(token.id).password == ""
 
     run(scenario)
