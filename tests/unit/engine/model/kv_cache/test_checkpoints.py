@@ -145,8 +145,7 @@ def test_rejected_drafts_leave_no_trace_in_the_state(swarm, exact) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("coeld.engine.core.request.Request.draft", draft)
         assert released(*swarm)
-        for each in swarm:
-            each.model.kv.flush()
+        swarm[0].model.kv.flush()  # the others follow its epoch
         request = turn(swarm[0], SYSTEM[:50], 90)
     assert 0 < request.stats.accepted_tokens < request.stats.drafted_tokens
     assert exact(request)
