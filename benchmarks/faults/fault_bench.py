@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from coeld.settings.engine import EngineSettings
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.store import Store, default_store
-from coeld.wire.health import Condition
+from coeld.wire.health import EXCLUSIONS, Condition
 from lab.daemons import driver
 from lab.daemons.disasters import DEADLY, Disaster, Havoc
 from lab.daemons.group import Chat
@@ -218,7 +218,7 @@ class Bench:
             tokens += map(int, device.take_lines("opened"))
             for at_s, node, condition, why in map(json.loads, device.take_lines("found")):
                 findings.append(f"{at_s:.2f} {device.name} finds {names[node]} {condition}: {why}")
-                if node in others and condition != Condition.LATE:
+                if node in others and any(EXCLUSIONS[Condition(condition)]):
                     blamed.add(node)
                 is_waiting = not any(at_s - DEADLINE_S / 2 < each < at_s for each in chat.times_s)
                 is_waiting &= device.name in waiters and at_s < (chat.ended_s or math.inf)
