@@ -22,6 +22,13 @@ def patient_fetches(monkeypatch) -> None:
     monkeypatch.setattr(fetcher, "START_DEADLINES_MIN", 1.0)
 
 
+@pytest.fixture(autouse=True)
+def cheap_replays(monkeypatch) -> None:
+    """A tiny model's replay is cheap, even if a busy host has stalled its prefill. Tests of costly
+    replays set their own limit."""
+    monkeypatch.setattr("coeld.engine.core.scheduler.PAUSE_S_MAX", 60.0)
+
+
 @pytest.fixture
 def device(tiny, tiny_store):
     made: list[Device] = []

@@ -138,6 +138,7 @@ def test_a_device_that_freezes_is_the_one_that_is_blamed(device, expected, monke
 def test_a_slow_rank_is_waited_for(device, expected, monkeypatch) -> None:
     devices = gathered([device(node, call_deadline_s=0.5) for node in (A, B, C)])
     request, forward = half_way(devices[0]), devices[1].model.runner.forward
+    devices[0].pongs.clear()
 
     def slow(*arguments):
         assert becomes(lambda: devices[0].pongs[B] > 12)
@@ -150,7 +151,7 @@ def test_a_slow_rank_is_waited_for(device, expected, monkeypatch) -> None:
         [],
         [],
     )
-    assert request.stats.decode_s > 1
+    assert devices[0].pongs[B] > 12, "more than two deadlines have passed"
 
 
 def test_a_rank_that_diverges_is_noticed_and_its_cache_never_used(device, expected) -> None:

@@ -217,6 +217,7 @@ def test_a_slow_stage_is_waited_for_however_long_it_computes(device, expected, m
     devices = [device(A, call_deadline_s=0.5), device(B)]
     routed(devices, [Span(A, 0, 1), Span(B, 1, 3)])
     request, forward = devices[0].until(devices[0].submit(), TOKENS - 1), Rank.forward
+    devices[0].pongs.clear()
 
     def slow(self, *arguments):
         assert self.layers.start == 0 or becomes(lambda: devices[0].pongs[B] > 12)
@@ -229,7 +230,7 @@ def test_a_slow_stage_is_waited_for_however_long_it_computes(device, expected, m
         [],
         [],
     )
-    assert request.stats.decode_s > 1
+    assert devices[0].pongs[B] > 12, "more than two deadlines have passed"
 
 
 def test_failing_all_requests_leaves_nothing_pinned(three) -> None:
