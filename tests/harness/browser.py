@@ -4,6 +4,7 @@ import base64
 import itertools
 import json
 import os
+import select
 import shutil
 import subprocess
 import time
@@ -66,21 +67,29 @@ class Browser:
 
     def command(self, method: str, **params: Any) -> Any:
         """Sends one DevTools command and returns its result."""
-        number = next(self._numbers)
-        request = {"id": number, "method": method, "params": params}
-        if self._session:
-            request["sessionId"] = self._session
-        self._out.write(json.dumps(request).encode() + b"\0")
-        self._out.flush()
+        number = self._send(method, **params)
         while (message := self._read()).get("id") != number:
             event = message.get("params", {})
             if "exceptionDetails" in event or event.get("entry", {}).get("level") == "error":
                 self.complaints.append(str(event))
+            if event.get("type") == "beforeunload":  # the page warns while its device is silent
+                self._send("Page.handleJavaScriptDialog", accept=True)
         assert "error" not in message, message["error"]
         return message["result"]
 
+    def _send(self, method: str, **params: Any) -> int:
+        request = {"id": (number := next(self._numbers)), "method": method, "params": params}
+        if self._session:
+            request["sessionId"] = self._session
+        self._out.write(json.dumps(request).encode() + b"\0")
+        self._out.flush()
+        return number
+
     def _read(self) -> Any:
         while b"\0" not in self._unread:
+            poller = select.poll()
+            poller.register(self._in, select.POLLIN)
+            assert poller.poll(5 * WAIT_S * 1000), "the browser does not answer"
             data = os.read(self._in.fileno(), 1 << 16)
             assert data, "the browser has gone"
             self._unread += data
