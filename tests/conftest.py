@@ -29,7 +29,13 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # asyncio's debug mode warns of callbacks by wall time, so a busy machine would add to any caplog.
 logging.getLogger("asyncio").addFilter(lambda record: not str(record.msg).startswith("Executing "))
 
-hypothesis.settings.register_profile("seeded", derandomize=True, database=None)
+hypothesis.settings.register_profile(
+    "seeded",
+    derandomize=True,
+    database=None,
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],  # no assertion on wall time
+)
 hypothesis.settings.load_profile("seeded")
 
 if "COELD_STORE" not in os.environ:  # as in scripts/test, and never the user's own store
