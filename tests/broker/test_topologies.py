@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import shutil
 import signal
 import socket
@@ -220,6 +221,7 @@ def test_a_guarded_broker_wants_tls_and_a_password(tmp_path: Path, certificates:
         asyncio.run(scenario())
     finally:
         guarded.stop()
+        gc.collect()  # now, and not during a later test
 
 
 def test_everything_works_over_ipv6(tmp_path: Path) -> None:
