@@ -50,6 +50,7 @@ WITH_DAEMONS = (
     CLIENTS,
     "tests/api/",
     "tests/faults/",
+    "tests/fuzz/",
     "tests/promises/test_device.py",
 )
 UNGUARDED = "tests/installed/", "tests/netlab/"

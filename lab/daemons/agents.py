@@ -22,16 +22,13 @@ from coeld.host.state_dir import Identity, node_of
 from coeld.settings.config import Config
 from coeld.settings.toml_text import parse_toml
 from lab.daemons.loop_guard import guarded
+from lab.waiting import Failed
 
 ROOT = Path(__file__).resolve().parents[2]
 START_S = 60.0
 DAEMON = (sys.executable, "-m", "coeld", "up", "--config")
 Section = dict[str, Any]
 """Holds values of one section of agent.toml. None stands for the product's default."""
-
-
-class Failed(AssertionError):
-    """The daemons did not do what was expected of them."""
 
 
 class UnixConnection(http.client.HTTPConnection):
