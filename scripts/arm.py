@@ -25,12 +25,13 @@ from coeld.store.store import Store
 from lab.daemons.agents import Daemon, running, serving
 from lab.daemons.driver import COELD, MODEL
 from lab.installing import virtual_pi
-from lab.installing.machine import LOCK, ROOT, TRACES, download_wheels, next_wheel, until
+from lab.installing.machine import LOCK, ROOT, TRACES, download_wheels, next_wheel
 from lab.installing.virtual_pi import HOST_ADDRESS, CommandFailed, VirtualPi
 from lab.models.importing import import_file
 from lab.models.tiny_gguf import write_tiny_llama
 from lab.models.trained_files import write_smollm2
 from lab.network import namespaces
+from lab.waiting import until
 
 FOLDER = ROOT / "build/arm"
 QUESTION = "Why is the sky blue?"
@@ -198,14 +199,13 @@ class Check:
         return self._curl("/status")
 
     def _is_serving(self) -> bool:
-        time.sleep(virtual_pi.POLL_S)
         try:
             return serving(self._status())
         except CommandFailed:
             return False
 
     def _compare(self) -> dict[str, Any]:
-        until(self._is_serving, WAIT_S)
+        until(self._is_serving, within_s=WAIT_S, poll_s=virtual_pi.POLL_S)
         completion = self._curl("/v1/chat/completions", "--json", json.dumps(REQUEST))
         expect(prediction(completion), self.wanted)
         expect(self._status()["engine"]["restarts"], 0)

@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from lab.daemons.driver import request
-from lab.installing.machine import ROOT, Machine, debian, download_wheels, until
+from lab.installing.machine import ROOT, Machine, debian, download_wheels
+from lab.waiting import until
 
 USER = "anna"
 PYTHONS = {"bookworm": "3.11", "trixie": "3.13"}
@@ -80,7 +81,11 @@ class Lan:
         board.connect(self.laptop, self._adapter, board.name)
         self.laptop.run("ip", "link", "set", board.name, "master", "switch", "up")
         board.bring_up(self._adapter)
-        until(lambda: self.resolve(f"{board.name}.local") == board.address, SETTLE_S)
+        until(
+            lambda: self.resolve(f"{board.name}.local") == board.address,
+            within_s=SETTLE_S,
+            poll_s=1,
+        )
 
     def cut_power(self, board: Computer) -> None:
         """The cable goes first, so that no other machine sees a connection close."""
@@ -102,7 +107,7 @@ class Lan:
         def is_ready(board: Computer) -> bool:
             return board.status()["verdict"]["state"] == "ready"
 
-        until(lambda: all(map(is_ready, self.boards)), SETTLE_S)
+        until(lambda: all(map(is_ready, self.boards)), within_s=SETTLE_S, poll_s=1)
 
 
 @contextmanager

@@ -6,13 +6,13 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 import tomllib
-from collections.abc import Callable
 from pathlib import Path
 from zipfile import ZipFile
 
 import psutil
+
+from lab.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]
 LOCK = ROOT / "coeld/constraints.txt"
@@ -125,8 +125,10 @@ class Machine:
             command = ["sh", "-c", f'echo $$ >{group}/cgroup.procs && exec "$@"', "-", *command]
         with (self.root.parent / "console").open("wb") as console:
             self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=console)
-        until(self._find_init, BOOT_S)
-        until(lambda: self.run("systemctl", "is-system-running") in ("running", "degraded"), BOOT_S)
+        until(self._find_init, poll_s=1)
+        until(
+            lambda: self.run("systemctl", "is-system-running") in ("running", "degraded"), poll_s=1
+        )
 
     def _find_init(self) -> bool:
         assert self._process is not None
@@ -169,10 +171,3 @@ class Machine:
             text=True,
         )
         return done.stdout.rstrip("\n")
-
-
-def until(true: Callable[[], object], seconds: float) -> None:
-    deadline = time.monotonic() + seconds
-    while not true():
-        assert time.monotonic() < deadline, "it did not come true in time"
-        time.sleep(0.2)

@@ -12,11 +12,11 @@ import shlex
 import shutil
 import subprocess
 import tempfile
-import time
 from pathlib import Path
 from zipfile import ZipFile
 
-from lab.installing.machine import ROOT, debian, until
+from lab.installing.machine import ROOT, debian
+from lab.waiting import until
 
 NEEDED = {
     "mmdebstrap": "mmdebstrap",
@@ -200,10 +200,9 @@ class VirtualPi:
     def _wait_for_boot(self, before: str) -> None:
         def booted() -> bool:
             assert self._process is None or self._process.poll() is None, "QEMU has ended"
-            time.sleep(POLL_S)
             return self._boot_id() not in ("", before)
 
-        until(booted, BOOT_S)
+        until(booted, within_s=BOOT_S, poll_s=POLL_S)
 
     def _boot_id(self) -> str:
         """Returns "" until systemd has started everything. (Its --wait can miss that moment.)"""

@@ -8,10 +8,10 @@ import pytest
 
 from lab.daemons.agents import running, serving
 from lab.daemons.driver import free_ports
-from lab.installing.machine import until
+from lab.waiting import until
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
-from tests.harness.browser import WAIT_S, Browser
+from tests.harness.browser import Browser
 from tests.harness.page import ANSWERED, ask, click, fill, last_message, text_of
 
 pytestmark = pytest.mark.swarm
@@ -227,7 +227,7 @@ def test_chats_are_searched_renamed_exported_and_imported(
 
     browser.command("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path))
     click(browser, "#export")
-    until(lambda: any(tmp_path.glob("*.json")), WAIT_S)
+    until(lambda: any(tmp_path.glob("*.json")))
     exported = next(tmp_path.glob("*.json")).read_text()
     browser.run("localStorage.clear()")
     browser.open(url)

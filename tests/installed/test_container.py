@@ -13,7 +13,7 @@ import pytest
 
 from lab.installing import image
 from lab.installing.image import PODMAN, podman
-from lab.installing.machine import until
+from lab.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(image.missing()), reason=image.missing())]
 RESTRICTED = (
@@ -47,7 +47,7 @@ def healthy(name: str) -> bool:
 @contextmanager
 def daemon(*options: str) -> Iterator[str]:
     with image.container(*RESTRICTED, *options) as name:
-        until(lambda: healthy(name), START_S)
+        until(lambda: healthy(name), poll_s=1)
         yield name
 
 
@@ -105,8 +105,8 @@ def test_a_token_and_a_model_in_the_environment_are_all_it_needs(
         "--env=COELD_SWARM_TOKEN_FILE=/run/secrets/token",
         "--env=COELD_MODEL_INSTALL=/tiny.gguf",
     ) as name:
-        until(lambda: status(name)["network"]["encrypted"], START_S)
-        until(lambda: status(name)["engine"]["model"], START_S)
+        until(lambda: status(name)["network"]["encrypted"], poll_s=1)
+        until(lambda: status(name)["engine"]["model"], poll_s=1)
         assert podman("exec", name, "coeld", "ask", *QUESTION)
 
 

@@ -4,42 +4,31 @@ the right answer through upgrades and power cuts. With -s, the gaps are printed.
 The tests follow each other. No board has the memory for the whole model.
 """
 
-import itertools
 import json
-import shutil
-import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
 
 from coeld.store.store import Store
 from lab.daemons.driver import GRANITE
 from lab.installing.lan import SETTLE_S, Computer, Lan, commands, lan
-from lab.installing.machine import ROOT, impossible, next_wheel, until
+from lab.installing.machine import impossible
+from lab.waiting import until
+from tests.harness.deployed import (
+    BROKEN_ENGINE,
+    NAME,
+    SETTINGS,
+    Client,
+    asking,
+    install_model,
+    release,
+    versions,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(impossible()), reason=impossible())]
-NAME, FLOATING = "coeld.local", "192.168.1.250"
-QUESTION = json.dumps({"prompt": "The capital of France is", "temperature": 0, "max_tokens": 6})
-TIMEOUTS = "--connect-timeout", "2", "--max-time", "10"
-SETTINGS = (ROOT / "deploy/agent.toml").read_text() + "threads = 1\n"
+FLOATING = "192.168.1.250"
 DEPLOYED = f"{SETTINGS}[memory]\nbudget_mb = 1000\n"
-BROKEN_ENGINE = {"coeld/engine/core/request.py": "\ndel Request.consume\n"}
-"""This release starts, joins and loads its model, but fails at its first token."""
-
-
-def ask(network: Lan, key: str, host: str = NAME) -> str | None:
-    url = f"http://{host}:8000/v1/completions"
-    curl = "curl", "-sf", *TIMEOUTS, "-H", f"Authorization: Bearer {key}", "-d", QUESTION, url
-    reply = network.laptop.run(*curl)
-    return json.loads(reply)["choices"][0]["text"] if reply else None
-
-
-def release(network: Lan, version: str, appended: dict[str, str] | None = None) -> str:
-    """Returns the option that deploys the checkout's wheel as this version."""
-    (built,) = network.laptop.root.glob("wheels/coeld-*")
-    return f"--wheel=/{next_wheel(built, network.laptop.root, version, appended or {}).name}"
 
 
 def configured(network: Lan, settings: str, encoding: str = "utf-8") -> str:
@@ -47,68 +36,8 @@ def configured(network: Lan, settings: str, encoding: str = "utf-8") -> str:
     return "--config=/agent.toml"
 
 
-def install_model(network: Lan, source: Store, name: str) -> None:
-    """Copies a model to the first board, and waits until the others have fetched it."""
-    stores = [Store(board.root / "var/lib/private/coeld/store") for board in network.boards]
-    blobs = source.manifest(name).blobs()
-    network.boards[0].type("sudo systemctl stop coeld.socket coeld")
-    stores[0].create()
-    for blob in blobs:
-        shutil.copy(source.blob_path(blob), stores[0].blob_path(blob))
-    shutil.copy(source.root / f"models/{name}.json", stores[0].root / "models")
-    network.boards[0].type("sudo chown -R coeld: /var/lib/coeld/ && sudo systemctl start coeld")
-    until(lambda: all(store.has(blob) for store in stores for blob in blobs), 2 * SETTLE_S)
-    network.wait_until_ready()
-
-
-def versions(network: Lan) -> set[str]:
-    return {board.status()["versions"]["coeld"] for board in network.boards}
-
-
 def processes(network: Lan) -> list[int]:
     return [board.status()["agent"]["pid"] for board in network.boards]
-
-
-class Client(threading.Thread):
-    """Asks in a loop."""
-
-    def __init__(self, network: Lan, key: str, host: str = NAME) -> None:
-        super().__init__()
-        self.network, self.key, self.host, self.stop = network, key, host, threading.Event()
-        self.times_s: list[float] = []
-        self.texts: set[str] = set()
-
-    def run(self) -> None:
-        while not self.stop.wait(0.5):
-            if (text := ask(self.network, self.key, self.host)) is not None:
-                self.texts.add(text)
-                self.times_s.append(time.monotonic())
-
-    def wait_for_answers(self) -> None:
-        count = len(self.times_s)
-        until(lambda: len(self.times_s) >= count + 3, SETTLE_S)
-
-    @contextmanager
-    def survives(self, event: str) -> Iterator[None]:
-        self.wait_for_answers()
-        first = len(self.times_s) - 1
-        yield
-        self.wait_for_answers()
-        gaps_s = [later - one for one, later in itertools.pairwise(self.times_s[first:])]
-        print(f"{event}: longest gap {max(gaps_s):.1f} s in {len(gaps_s)} answers")
-        (text,) = self.texts
-        assert "Paris" in text
-
-
-@contextmanager
-def asking(network: Lan, key: str, host: str = NAME) -> Iterator[Client]:
-    client = Client(network, key, host)
-    client.start()
-    try:
-        yield client
-    finally:
-        client.stop.set()
-        client.join()
 
 
 @pytest.fixture(scope="module")
@@ -202,7 +131,11 @@ def test_each_board_in_turn_loses_power(network: Lan, client: Client) -> None:
             began_s = time.monotonic()
             network.cut_power(board)
             if board is held:
-                until(lambda lost=board: holder(network) not in (None, lost), SETTLE_S)
+                until(
+                    lambda lost=board: holder(network) not in (None, lost),
+                    within_s=SETTLE_S,
+                    poll_s=1,
+                )
                 print(f"the name moved after {time.monotonic() - began_s:.1f} s")
         with client.survives(f"{board.name} back"):
             network.power_on(board)
@@ -234,9 +167,13 @@ def test_a_second_swarm_leaves_the_name_to_the_first(network: Lan, client: Clien
     other = next(board for board in reversed(network.boards) if board is not held)
     with client.survives("second swarm"):
         other.type("coeld leave")
-        until(lambda: "coeld.local is taken by" in other.run("coeld", "status"), SETTLE_S)
+        until(
+            lambda: "coeld.local is taken by" in other.run("coeld", "status"),
+            within_s=SETTLE_S,
+            poll_s=1,
+        )
         assert holder(network) not in (None, other)
         other.type("echo COELD_API_MDNS_NAME=attic | sudo tee -a /etc/coeld/agent.env")
         other.type("sudo systemctl restart coeld")
-        until(lambda: network.resolve("attic.local") == other.address, SETTLE_S)
+        until(lambda: network.resolve("attic.local") == other.address, within_s=SETTLE_S, poll_s=1)
     assert f"Joining {other.name}.local" in network.deploy(release(network, "2"))

@@ -15,7 +15,7 @@ from coeld.store.store import Store
 from lab.daemons.driver import MODEL
 from lab.installing.lan import Lan, lan
 from lab.installing.machine import ROOT, impossible
-from tests.installed.test_deploy import (
+from tests.harness.deployed import (
     BROKEN_ENGINE,
     SETTINGS,
     Client,

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from lab.installing.lan import SETTLE_S, Computer
-from lab.installing.machine import debian, download_wheels, impossible, next_wheel, until, wheel
-from tests.installed.test_service import ask, shown
+from lab.installing.machine import debian, download_wheels, impossible, next_wheel, wheel
+from lab.waiting import until
+from tests.harness.service import ask, shown
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(impossible()), reason=impossible())]
 INSTALL = """
@@ -50,7 +51,11 @@ def answer(board: Computer) -> str:
 def test_the_daemon_restarts_itself_when_pip_has_upgraded_it(board: Computer, answer: str) -> None:
     process = shown(board, "MainPID")
     board.type(f".coeld/bin/pip install -U /{next_wheel(wheel(), board.root, '2', {}).name}")
-    until(lambda: '"coeld": "2"' in board.run("coeld", "status", "--json"), SETTLE_S)
+    until(
+        lambda: '"coeld": "2"' in board.run("coeld", "status", "--json"),
+        within_s=SETTLE_S,
+        poll_s=1,
+    )
     assert ask(board) == answer
     assert shown(board, "MainPID") == process
 

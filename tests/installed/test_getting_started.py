@@ -12,7 +12,8 @@ import pytest
 
 from lab.installing import lan
 from lab.installing.lan import SETTLE_S, Computer, Lan
-from lab.installing.machine import impossible, until
+from lab.installing.machine import impossible
+from lab.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(impossible()), reason=impossible())]
 MODEL = "smollm2-135m-instruct"
@@ -36,7 +37,7 @@ def wait_for_members(board: Computer, names: set[str]) -> None:
         members = board.status()["node"]["members"]
         return {member["name"] for member in members if member["status"] == "alive"}
 
-    until(lambda: alive() == names, SETTLE_S)
+    until(lambda: alive() == names, within_s=SETTLE_S, poll_s=1)
 
 
 def test_the_boards_run_the_commit_of_the_checkout(network: Lan) -> None:
@@ -69,8 +70,12 @@ def test_the_model_answers_at_one_address_with_a_key(network: Lan) -> None:
     add_key, ask = commands("Connect a client")
     key = max(first.type(add_key).split(), key=len)
     assert "invalid_api_key" in network.laptop.type(ask)
-    until(lambda: '"choices"' in network.laptop.type(ask.replace("KEY", key)), SETTLE_S)
-    until(lambda: second.status()["engine"]["model"] == MODEL, SETTLE_S)
+    until(
+        lambda: '"choices"' in network.laptop.type(ask.replace("KEY", key)),
+        within_s=SETTLE_S,
+        poll_s=1,
+    )
+    until(lambda: second.status()["engine"]["model"] == MODEL, within_s=SETTLE_S, poll_s=1)
     first.type(*commands("If something fails"))
 
 
@@ -88,7 +93,7 @@ def test_the_switch_alone_carries_the_swarm(network: Lan) -> None:
     def adapters() -> list[str]:
         return [path["adapter"] for path in first.status()["network"]["paths"]]
 
-    until(lambda: adapters() == ["eth0"], SETTLE_S)
+    until(lambda: adapters() == ["eth0"], within_s=SETTLE_S, poll_s=1)
     wait_for_members(first, {"pi1", "pi2"})
     assert second.type(f"sudo coeld run {MODEL} --max-tokens 8 Hi 2>/dev/null")
 
@@ -98,4 +103,4 @@ def test_service_and_commands_agree_on_a_store_in_the_variables(network: Lan) ->
     board.type("echo COELD_DEVICE_STORE_DIR=/mnt/models | sudo tee -a /etc/coeld/agent.env")
     assert "stored in /mnt/models" in board.type("sudo coeld service install")
     assert board.status()["agent"]["store_dir"] == "/mnt/models"
-    until(lambda: [*(board.root / "mnt/models").glob("models/*.json")], SETTLE_S)
+    until(lambda: [*(board.root / "mnt/models").glob("models/*.json")], within_s=SETTLE_S, poll_s=1)

@@ -19,11 +19,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from coeld.settings.config import Config, parse
 from coeld.settings.environment import overrides, warnings
 from lab.daemons import driver
-from lab.installing.machine import ROOT, until
+from lab.installing.machine import ROOT
+from lab.waiting import until
 
 pytestmark = pytest.mark.slow
 MANIFEST = ROOT / "deploy/k3s.yaml"
-START_S = 120.0
 Kubectl = Callable[..., subprocess.CompletedProcess[str]]
 
 
@@ -92,7 +92,7 @@ def kubectl(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubectl]:
     with ExitStack() as stack:
         stack.enter_context(running(folder, *database))
         stack.enter_context(running(folder, *server))
-        until(lambda: run("get", "namespace", "default").returncode == 0, START_S)
+        until(lambda: run("get", "namespace", "default").returncode == 0, poll_s=1)
         yield run
 
 

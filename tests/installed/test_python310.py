@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from lab.installing.machine import LOCK, ROOT, Machine, debian, impossible, until
-from tests.installed.test_service import SERVED_S, ask, shown
+from lab.installing.machine import LOCK, ROOT, Machine, debian, impossible
+from lab.waiting import until
+from tests.harness.service import ask, shown
 
 MICROMAMBA = shutil.which("micromamba")
 WHY_NOT = impossible() or ("" if MICROMAMBA else "micromamba is not installed")
@@ -73,7 +74,7 @@ def answer(machine: Machine) -> str:
 def test_the_service_answers_fully_hardened_and_encrypted(machine: Machine, answer: str) -> None:
     assert shown(machine, "MemoryDenyWriteExecute") == "yes"
     machine.run("coeld", "invite")
-    until(lambda: '"encrypted": true' in machine.run("coeld", "status", "--json"), SERVED_S)
+    until(lambda: '"encrypted": true' in machine.run("coeld", "status", "--json"), poll_s=1)
     assert ask(machine) == answer
 
 

@@ -18,8 +18,9 @@ from lab.installing.machine import (
     download_wheels,
     impossible,
     package,
-    until,
 )
+from lab.waiting import until
+from tests.harness.service import SERVED_S, ask, shown
 
 pytestmark = [
     pytest.mark.slow,
@@ -27,7 +28,6 @@ pytestmark = [
 ]
 SUITES = ("bookworm", "trixie")
 STATE = "/var/lib/private/coeld"
-SERVED_S = 60.0
 
 
 @pytest.fixture(scope="module", params=SUITES)
@@ -41,14 +41,6 @@ def machine(
     machine.run("useradd", "--create-home", "anna")
     yield machine
     machine.stop()
-
-
-def ask(machine: Machine) -> str:
-    words = ("--raw", "--temperature", "0", "--max-tokens", "8", "--wait", str(SERVED_S))
-    command = " ".join(("coeld", "ask", *words, "hello", "2>/tmp/said"))
-    found = machine.run("sh", "-c", command, user="anna")
-    assert found, machine.run("cat", "/tmp/said")
-    return found
 
 
 @pytest.fixture(scope="module")
@@ -84,7 +76,7 @@ def test_an_agent_that_hangs_is_started_again(machine: Machine, answer: str) -> 
     process = machine.run("systemctl", "show", "-p", "MainPID", "coeld.service")
     machine.run("systemctl", "kill", "--kill-who=main", "--signal=STOP", "coeld.service")
     show = ("systemctl", "show", "-p", "MainPID", "coeld.service")
-    until(lambda: machine.run(*show) not in (process, "MainPID=0"), 3 * SERVED_S)
+    until(lambda: machine.run(*show) not in (process, "MainPID=0"), within_s=3 * SERVED_S, poll_s=1)
     assert ask(machine) == answer
 
 
@@ -98,9 +90,13 @@ def test_a_reload_takes_the_new_configuration_unless_it_is_wrong(
         return machine.run("journalctl", "-u", "coeld.service", "-n", "5")
 
     process = machine.run("systemctl", "show", "-p", "MainPID", "coeld.service")
-    until(lambda: "the old configuration stays" in reloaded("[device]\nnme = 'attic'"), 20)
+    until(
+        lambda: "the old configuration stays" in reloaded("[device]\nnme = 'attic'"),
+        within_s=20,
+        poll_s=1,
+    )
     reloaded("[device]\nname = 'attic'")
-    until(lambda: "attic" in machine.run("coeld", "status", "--json"), SERVED_S)
+    until(lambda: "attic" in machine.run("coeld", "status", "--json"), poll_s=1)
     assert ask(machine) == answer
     assert machine.run("systemctl", "show", "-p", "MainPID", "coeld.service") == process
 
@@ -120,14 +116,10 @@ def test_with_a_full_disk_it_serves_on_and_starts_again(machine: Machine, answer
     machine.run("systemctl", "start", "coeld.socket", "coeld.service")
 
 
-def shown(machine: Machine, what: str) -> str:
-    return machine.run("systemctl", "show", "--value", "-p", what, "coeld.service")
-
-
 def test_the_service_goes_on_when_it_founds_a_swarm(machine: Machine, answer: str) -> None:
     process = shown(machine, "MainPID")
     assert "coeld join" in machine.run("coeld", "invite", user="anna")
-    until(lambda: '"encrypted": true' in machine.run("coeld", "status", "--json"), SERVED_S)
+    until(lambda: '"encrypted": true' in machine.run("coeld", "status", "--json"), poll_s=1)
     assert ask(machine) == answer
     assert (shown(machine, "MainPID"), shown(machine, "ActiveState")) == (process, "active")
 
@@ -143,7 +135,7 @@ def test_a_port_that_is_taken_is_tried_until_it_is_free(machine: Machine, answer
     machine.run("systemctl", "stop", "coeld.service")
     machine.run("systemd-run", "--unit=other", "--socket-property=ListenStream=1884", "true")
     machine.run("systemctl", "start", "coeld.service")
-    until(lambda: int(shown(machine, "NRestarts")) > 6, 3 * SERVED_S)
+    until(lambda: int(shown(machine, "NRestarts")) > 6, within_s=3 * SERVED_S, poll_s=1)
     log = machine.run("journalctl", "-b", "-u", "coeld.service")
     assert log.count("Another program may use that port") > 5, log
     assert "journalctl -u coeld" in machine.run("coeld", "doctor")
@@ -151,7 +143,7 @@ def test_a_port_that_is_taken_is_tried_until_it_is_free(machine: Machine, answer
     recent_log = machine.run("cat", "/root/report.md").partition("## Recent log")[2]
     assert "Another program may use that port" in recent_log
     machine.run("systemctl", "stop", "other.socket")
-    until(lambda: shown(machine, "ActiveState") == "active", SERVED_S)
+    until(lambda: shown(machine, "ActiveState") == "active", poll_s=1)
     assert ask(machine) == answer
 
 
@@ -220,7 +212,7 @@ def test_a_store_on_another_disk_is_mounted_first_and_filled_from_another_device
         blob.unlink()
     machine.boot()
     start_peer(machine)
-    until(lambda: "has tiny" in machine.run("coeld", "doctor"), SERVED_S)
+    until(lambda: "has tiny" in machine.run("coeld", "doctor"), poll_s=1)
     assert ask(machine) == answer
     assert [*machine.root.glob("disk/*/blobs/*")]
     machine.run("systemctl", "stop", "peer")

@@ -12,6 +12,7 @@ from lab.daemons import driver
 from lab.daemons.lab_swarm import LabDevice, Transcript, swarm_in_lab, transcribe
 from lab.daemons.pi_sensors import PiSensors
 from lab.network import Disk, Machine, missing
+from lab.waiting import until
 from tests.conftest import GRANITE
 from tests.harness.homes import MODEL, install_model
 
@@ -120,10 +121,8 @@ def answer_with_a_stall(
 
 
 def wait_for_empty_pools(devices: list[LabDevice], at_rest_bytes: int) -> None:
-    end_s = devices[0].now() + driver.QUIET_S_MAX
-    while held_bytes(devices) > at_rest_bytes:
-        assert devices[0].now() < end_s, "what was read ahead stays in memory"
-        devices[0].sleep(0.5)
+    waiting = {"within_s": driver.QUIET_S_MAX, "poll_s": 0.5, "clock": devices[0]}
+    until(lambda: held_bytes(devices) <= at_rest_bytes, "what was read ahead stays", **waiting)
 
 
 def held_bytes(devices: list[LabDevice]) -> int:

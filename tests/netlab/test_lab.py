@@ -21,6 +21,7 @@ import pytest
 from lab.network import PROFILES, Lab, Link, Profile, cgroups, missing
 from lab.network.lab import ROOT, running, send_command
 from lab.network.probe import connect, round_trips_s, stream
+from lab.waiting import until
 
 REASON = missing()
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(REASON is not None, reason=REASON or "")]
@@ -260,15 +261,6 @@ def lives(pid: int) -> bool:
         return False
 
 
-def gone(pids: list[int], timeout_s: float = 30) -> bool:
-    end_s = time.monotonic() + timeout_s
-    while time.monotonic() < end_s:
-        if not any(lives(pid) for pid in pids):
-            return True
-        time.sleep(0.02)
-    return False
-
-
 @pytest.mark.parametrize(
     "how",
     [
@@ -285,11 +277,8 @@ def test_nothing_is_left_however_a_lab_ends(how: signal.Signals) -> None:
     expected = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGKILL: -9}[how]
     assert process.wait(30) == expected
     process.stdout.close()
-    assert gone(pids)
-    end_s = time.monotonic() + 30
-    while left_of(name) and time.monotonic() < end_s:
-        time.sleep(0.02)
-    assert left_of(name) == []
+    until(lambda: not any(map(lives, pids)))
+    until(lambda: not left_of(name), lambda: left_of(name))
 
 
 @pytest.mark.slow
@@ -309,10 +298,10 @@ def test_what_a_killed_lab_and_its_killed_switch_leave_is_swept_by_the_next() ->
     process.wait()
     assert process.stdout is not None
     process.stdout.close()
-    assert not gone(pids, 0.1)
+    assert any(map(lives, pids))
     with Lab(["a"], FAST):
         assert groups_left(name) == []
-    assert gone(pids)
+    until(lambda: not any(map(lives, pids)))
 
 
 def test_the_command_line_runs_a_command_per_device_and_collects_how_they_end() -> None:
