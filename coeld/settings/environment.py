@@ -22,7 +22,13 @@ from coeld.settings.toml_text import Override, accepts, is_list, nested_keys, wi
 PREFIX: Final = "COELD_"
 FILE_SUFFIX: Final = "_FILE"
 VALUE_CHARS_MAX: Final = 1 << 16
-OTHER_VARIABLES: Final = ("COELD_STORE", "COELD_KERNELS", "COELD_GPU_LOG_LEVEL")
+OTHER_VARIABLES: Final = (
+    "COELD_STORE",
+    "COELD_KERNELS",
+    "COELD_GPU_LOG_LEVEL",
+    "COELD_BUILD_CACHE",
+    "COELD_FULL",
+)
 """These belong to coeld, but to no key of agent.toml."""
 SERVICE_LINK: Final = re.compile(
     r"\w+_(SERVICE_HOST=|SERVICE_PORT\w*=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)"
