@@ -20,6 +20,7 @@ from coeld.engine.model.batch import RowCount, Usage
 from coeld.engine.serving.text.call_mask import CallMask
 from coeld.engine.serving.text.calls import Parsed
 from coeld.engine.serving.text.chat_template import offered, unused_fields
+from coeld.engine.serving.text.dead_ends import without_dead_ends
 from coeld.engine.serving.text.dialects import HARMONY, HERMES, Expected, thoughts_after
 from coeld.engine.serving.text.echo import PromptEcho
 from coeld.engine.serving.text.grammars import grammar_of
@@ -252,7 +253,8 @@ def _enforceable_form(form: OutputFormat) -> OutputFormat:
     if form.kind != "json_schema":
         return in_lark(form)
     schema = {"type": "object"} if form.value == {} else form.value
-    return replace(form, value=enforceable(schema, form.strict, "response_format", "the schema"))
+    schema = enforceable(schema, form.strict, "response_format", "the schema")
+    return replace(form, value=without_dead_ends(schema, "response_format"))
 
 
 def _mask(

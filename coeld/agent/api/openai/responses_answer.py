@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from coeld.agent.api.exchange import Exchange, named_event
 from coeld.agent.api.openai.answer import logprob_json, omissions
 from coeld.agent.api.openai.responses_tools import Tools
-from coeld.errors import CoeldError, ContextTooLong
+from coeld.errors import CoeldError, ContextTooLong, RequestError
 from coeld.wire.requests import (
     Admitted,
     AnswerEvent,
@@ -119,7 +119,8 @@ class ResponseBuilder(Exchange):
     def broken(self, exc: CoeldError) -> bytes:
         if not self._count:
             self._emit("response.created", response=self._response)
-        code = exc.code if isinstance(exc, ContextTooLong) else "server_error"
+        general = "invalid_prompt" if isinstance(exc, RequestError) else "server_error"
+        code = exc.code if isinstance(exc, ContextTooLong) else general
         self._response |= {"status": "failed", "error": {"code": code, "message": str(exc)}}
         self._emit("response.failed", response=self._response)
         return self._flush()

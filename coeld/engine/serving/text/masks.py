@@ -5,6 +5,7 @@ seconds to make and 40 MB or more, so it is made when the first answer needs it.
 takes 5 MB, so all modules import it only where they call it.
 """
 
+import re
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -13,6 +14,7 @@ from numpy.typing import NDArray
 from tokenizers import Tokenizer
 
 from coeld.engine.serving.text.closing import Closer
+from coeld.engine.serving.text.dead_ends import dead_end
 from coeld.engine.serving.text.dialects import MARKS
 from coeld.engine.serving.text.schemas import cause_of
 from coeld.errors import BadRequest
@@ -37,6 +39,16 @@ LOOKAHEAD_TOKENS: Final = 8192
 """A repetition that a grammar allows for so long counts as unbounded."""
 LOOPS_MAX: Final = 4
 """An answer is led out of this many loops, and cut off in the next."""
+DEAD_ENDS: Final = {
+    "NoExtension": "no token can follow what was written",
+    "; ff_tokens)": "it demands text that never ends",
+}
+"""Maps parts of llguidance's errors to their meaning."""
+REPETITION: Final = re.compile(r"[*+]|,\s*}")
+NO_FORCING: Final = '\n%llguidance {"no_forcing": true}\n'
+"""llguidance's lexer is greedy, so `/a+/ "ab"` forces one "a" after another, and the search for the
+end of the forced text never returns. A client's grammar with an unbounded repetition is therefore
+only masked, as in llama.cpp."""
 
 
 def in_lark(form: OutputFormat) -> OutputFormat:
@@ -52,6 +64,8 @@ def in_lark(form: OutputFormat) -> OutputFormat:
         )
     except Exception as exc:  # the converter raises nothing narrower
         raise BadRequest(f"{form.kind}: cannot be read: {exc}.", form.kind) from exc
+    if form.kind == "grammar" and REPETITION.search(text):
+        text += NO_FORCING
     return OutputFormat(kind="grammar", value=text)
 
 
@@ -105,7 +119,7 @@ class Mask:
         self._bits = np.zeros(-(-masking.table.vocab_size // WORD), np.int32)
 
     def forbid(self, logits: NDArray[np.float32], raw: NDArray[np.float32]) -> None:
-        """Raises BadRequest when the grammar is too complex to go on."""
+        """Raises BadRequest when the grammar has no way on, or is too complex."""
         if self._loops > 1 and not self._closing:
             self._closing = self._masking.closer.step(self._matcher)
         if self._closing:
@@ -153,6 +167,10 @@ class Mask:
         return bool(self._closing)
 
     def _check(self) -> None:
-        if self._matcher.is_error():
-            why = cause_of(self._matcher.get_error())
-            raise BadRequest(f"{self._param}: it cannot be enforced: {why}.", self._param)
+        if not self._matcher.is_error():
+            return
+        cause = cause_of(self._matcher.get_error())
+        if why := next((why for sign, why in DEAD_ENDS.items() if sign in cause), None):
+            raise dead_end(self._param, why)
+        text = f"{self._param}: it cannot be enforced: {cause}. Correct or simplify it."
+        raise BadRequest(text, self._param)

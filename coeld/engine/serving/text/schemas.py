@@ -195,14 +195,14 @@ def _rebased(schema: Schema, _path: str) -> Schema:
     return schema | {"$ref": f"#/$defs/root{ref[1:]}"} if _is_pointer(ref) else schema
 
 
-def _subschemas(schema: Schema) -> dict[str, Schema]:
+def subschemas(schema: Schema) -> dict[str, Schema]:
     found: dict[str, Schema] = {}
     mapped(schema, lambda part, path: found.setdefault(path, part))
     return found
 
 
 def _problems(root: Schema, strict: bool) -> Iterator[tuple[str, str]]:
-    for path, part in islice(_subschemas(root).items(), SEARCHED_MAX):
+    for path, part in islice(subschemas(root).items(), SEARCHED_MAX):
         if cause := problem(standalone(part, root), strict):
             yield path, cause
 
@@ -220,7 +220,7 @@ def _closed(schema: Schema) -> Schema:
     """Forbid undeclared properties by default, unless objects are composed of several schemas."""
     composed = any(
         "allOf" in part or ("properties" in part and COMBINATORS & part.keys())
-        for part in _subschemas(schema).values()
+        for part in subschemas(schema).values()
     )
     return schema if composed else dict(mapped(schema, _close))
 
