@@ -1,0 +1,1 @@
+"""The release check. All but `recorder` run before anything is installed."""

@@ -1,0 +1,105 @@
+"""The steps of the release check, their order, and the skips that it accepts."""
+
+from typing import Any
+
+from lab.sizes import sized
+from scripts.release.step import PYTEST, Step
+
+ARM = "gcc-aarch64-linux-gnu libc6-dev-arm64-cross"
+CONTAINERS = "podman runc mmdebstrap iproute2"
+VIRTUAL_PI = "mmdebstrap qemu-system-arm kmod cpio e2fsprogs openssh-client iproute2"
+TEST_TOOLS = "mosquitto chromium libssl-dev libvulkan1 curl iproute2 nftables openssl systemd"
+OLD_RELEASES = "2bc6aa98", "afa80b9", "cb53671a", "16011ae2"
+WITH_DAEMONS = "api", "broker", "clients", "promises", "fuzz", "faults", "netlab", "installed"
+MANUAL = "README.md", "docs", ":!docs/benchmarks.md"
+"""Tests run the commands and programs that these pages show."""
+FAULTS = "benchmarks/*.py", "tests/golden/text.txt"
+YIELDING = "nice -n 5 env OPENBLAS_NUM_THREADS=1 "
+"""Steps that only compute leave the processor to those whose daemons have deadlines."""
+
+ALLOWED_SKIPS = (
+    "x86 only",
+    "needs (AVX2|AVX-512|VNNI or Arm)",
+    "CUDA may work here",
+    "this kernel (cannot set such a retransmission timeout|lets only root attach a filter).*",
+    ".*(GEMMA_GGUF|GRANITE_IQ3).*",
+    "there are no recorded headers",
+    "needs the ollama command",
+    r"(python3\.\d+|micromamba|nginx) is not installed",
+    "not installed: (docker-compose|etcd|kube-apiserver|kubectl).*",
+)
+"""These reasons name other hardware or kernels, or files and programs that the check does not
+install. The table counts such tests. Any other skip fails its step."""
+
+
+def script(name: str, command: str, limit_minutes: float, *after: str, **fields: Any) -> Step:
+    return Step(name, command, limit_minutes * sized(1, 6), after=("install", *after), **fields)
+
+
+def suite(
+    name: str,
+    paths: str,
+    limit_minutes: float,
+    *after: str,
+    marks: str = "not timing",
+    prefix: str = "",
+    packages: str = "",
+) -> Step:
+    """At full size, CI's tests run too: they have more seeds then."""
+    command = f"{prefix}{PYTEST} -m '{sized('slow and ', '')}{marks}' {paths}"
+    needs = {"packages": f"{TEST_TOOLS} {packages}", "commits": OLD_RELEASES, "root": True}
+    return script(name, command, limit_minutes, *after, inputs=("tests", *MANUAL), **needs)
+
+
+def workers(count: int) -> str:
+    return f"-n {count} --dist loadgroup --no-loadscope-reorder --max-worker-restart 0"
+
+
+INSTALL = Step("install", "scripts/test --all --parity --install", 60, is_setup=True, disk_gb=15)
+PACKAGE = script("package", "scripts/package", 40, packages=ARM)
+IMAGE = script("image", "scripts/image", 40, packages=CONTAINERS, root=True)
+SOAK = script("soak", "scripts/soak", 80, inputs=FAULTS, root=True)
+TESTS = suite(
+    "tests",
+    " ".join([workers(2), *(f"--ignore=tests/{folder}" for folder in WITH_DAEMONS)]),
+    150,
+    prefix=YIELDING,
+    packages=f"{ARM} qemu-user libsimde-dev clang-format",
+)
+API = suite("api", "tests/api tests/broker tests/promises tests/fuzz tests/clients", 60)
+SWARMS = suite("swarms", f"{workers(2)} tests/faults", 120)
+NETLAB = suite("netlab", "tests/netlab", 90)
+INSTALLED = suite(
+    "installed", "tests/installed", 120, "package", "image", packages="systemd-container pipx"
+)
+PARITY = script(
+    "parity", f"{YIELDING}scripts/goldens --check", 60, inputs=("tests/golden", ":!*.py")
+)
+ARM_BOARD = script(
+    "arm",
+    "scripts/arm",
+    120,
+    "package",
+    inputs=("docs/installing.md",),
+    packages=VIRTUAL_PI,
+    root=True,
+    disk_gb=6,
+)
+HOMES = script("homes", "scripts/homes", 30, "image", inputs=FAULTS, root=True)
+ONNXRUNTIME = script("onnxruntime", "scripts/demo --backend onnxruntime", 20)
+TIMING = suite("timing", "tests", 60, marks="timing")
+FAULT_TABLE = script("faults", "scripts/faults", 60, inputs=FAULTS, packages="mosquitto", root=True)
+REHEARSAL = script(
+    "rehearsal", "scripts/rehearsal", 40, inputs=FAULTS, root=True, memory_gb=22, disk_gb=49
+)
+
+PHASES = [
+    [[INSTALL]],
+    [[REHEARSAL]],  # before the other steps take disk space
+    [[PACKAGE], [IMAGE], [API]],  # a test of the API needs 12 GB of free memory
+    [[SOAK], [TESTS], [SWARMS], [INSTALLED], [NETLAB, PARITY], [ARM_BOARD]],
+    [[HOMES], [ONNXRUNTIME]],
+    [[FAULT_TABLE]],
+    [[TIMING]],
+]
+"""Phases follow each other. The lanes of a phase run side by side, each one step at a time."""
