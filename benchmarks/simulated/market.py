@@ -20,13 +20,17 @@ def main() -> int:
         rows.append(measure(seed))
         print(f"\r{len(rows)} of {arguments.instances}", end="", file=sys.stderr, flush=True)
     print(f"\n{len(rows)} fleets; the optimum's price divided by that of")
-    for name in ("auction", "one bidder"):
-        shares = [100 * row[name] for row in rows]
-        print(f"{name:<12} mean {mean(shares):6.2f} %   worst {min(shares):6.2f} %")
-    better = sum(row["auction"] > row["one bidder"] for row in rows)
-    print(f"the auction beat a bidder chosen at random in {better} of {len(rows)} fleets")
+    outcomes = {
+        "the auction": [row.share(row.auction) for row in rows],
+        "one bidder": [row.share(bid) for row in rows for bid in row.bids],
+    }
+    for name, shares in outcomes.items():
+        print(f"{name:<12} mean {100 * mean(shares):6.2f} %   worst {100 * min(shares):6.2f} %")
+    print(f"the bids differed in {sum(len({*row.bids}) > 1 for row in rows)} fleets")
+    print(f"the auction missed the best bid in {sum(row.auction > min(row.bids) for row in rows)}")
     if arguments.json:
-        arguments.json.write_text(json.dumps(rows, indent=1))
+        found = [{"seed": seed, **row._asdict()} for seed, row in enumerate(rows, arguments.seed)]
+        arguments.json.write_text(json.dumps(found, indent=1))
     return 0
 
 

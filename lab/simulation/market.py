@@ -2,29 +2,49 @@
 
 A fleet has 2 to 4 devices of unlike speed and memory on wired and wireless links, and a dense or
 routed model for which it has from just enough memory to three times as much. Its workload ranges
-from short chats to long prompts, with one to four users. The optimum is found by trying every
-arrangement of some devices in stages, every division of the layers among the stages, and every
-division of a stage's experts among its ranks. A bid can be cheaper still, since it divides lots
-more finely; that counts as 100 %.
+from short chats to long prompts, with one to four users. Real nodes start on the simulated network,
+discover each other, measure their links and bid. All prices are for the links as they are then
+advertised, which is in coarse steps.
+
+The optimum is found by trying every arrangement of some devices in stages, every division of the
+layers among the stages, and every division of a stage's experts among its ranks. A bid can be
+cheaper still, since it divides lots more finely; that counts as 100 %.
 """
 
 from collections.abc import Iterator, Sequence
-from itertools import chain, combinations, pairwise, permutations, product
+from itertools import chain, combinations, pairwise, product
 from random import Random
-from typing import Any
+from typing import NamedTuple
 
 from coeld.ids import ModelHash, NodeId
 from coeld.sizing.facts import ModelDemand
 from coeld.swarm.deployment.cost import CostModel
-from coeld.swarm.deployment.fleet import Fleet, FleetDevice, FleetLink
-from coeld.swarm.deployment.planner import plan
+from coeld.swarm.deployment.fleet import Fleet, FleetLink, fleet_of, participants
+from coeld.swarm.deployment.planner import plan, price_ns
 from coeld.swarm.deployment.price import Pricing
+from coeld.swarm.sim.device import Spec
 from coeld.wire.layout import Block
 from coeld.wire.workload import WorkloadSummary
+from lab.simulation.simulated import World
+
+SETTLE_S = 10.0
+"""The devices have this long to bid and to load their weights."""
 
 
-def instance(seed: int) -> Fleet:
-    """A random fleet and model, small enough to try all layouts."""
+class Prices(NamedTuple):
+    """Holds one fleet's prices, in nanoseconds per token."""
+
+    optimum: int
+    auction: int
+    bids: list[int]
+    """Lists what each device finds by itself. The first opens the round."""
+
+    def share(self, price: int) -> float:
+        return min(self.optimum, self.auction, *self.bids) / price
+
+
+def instance(seed: int) -> World:
+    """Start a random fleet and model, small enough to try all layouts."""
     rng = Random(f"market/{seed}")
     count, lots, layers = rng.randint(2, 4), rng.choice([4, 8, 12]), rng.randint(6, 16)
     used = rng.choice([k for k in (1, 2, 4, 8) if k < lots] + [lots])
@@ -37,23 +57,18 @@ def instance(seed: int) -> Fleet:
     weights = [rng.uniform(0.3, 1) for _ in range(count)]
     plenty = rng.choice([1.0, 1.05, 1.2, 1.5, 3.0])
     rooms = [(int(layers * plenty * w / sum(weights)) + 1) * lots for w in weights]
-    alone, asker = rng.random() < 0.6, rng.randrange(count)
-    devices = {
-        NodeId(f"{i:016x}"): FleetDevice(
-            room * demand.lot_bytes,
-            rng.choice([2000, 4000, 6000, 10000, 20000]),
-            asks=not alone or i == asker,
-        )
-        for i, room in enumerate(rooms)
-    }
-    wireless = {node for node in devices if rng.random() < 0.3}
-    wire, air = (
-        FleetLink(rng.choice([200, 300, 500]), 110),
-        FleetLink(rng.choice([2000, 4000, 8000]), 30),
-    )
-    links = {pair: air if wireless & {*pair} else wire for pair in permutations(devices, 2)}
+    speeds = 2000, 4000, 6000, 10000, 20000
+    specs = [Spec(demand.trunk_bytes + n * demand.lot_bytes, rng.choice(speeds)) for n in rooms]
+    world = World(seed, specs, demand, seeds=range(count))
+    wireless = {node for node in world.devices if rng.random() < 0.3}
+    wire = FleetLink(rng.choice([200, 300, 500]), 110)
+    air = FleetLink(rng.choice([2000, 4000, 8000]), 30)
+    world.link = lambda *pair: air if wireless & {*pair} else wire
     workload = WorkloadSummary(*map(rng.choice, ([50, 1000, 8000], [50, 500], [1, 1, 2, 4])))
-    return Fleet(demand, devices, links, workload=workload)
+    for device in world.devices.values():
+        world.start(device)
+        device.node.slots[0].workload_meter.summary = workload
+    return world
 
 
 def arrangements(nodes: Sequence[NodeId]) -> Iterator[list[list[NodeId]]]:
@@ -86,24 +101,23 @@ def layouts(fleet: Fleet) -> Iterator[tuple[Block, ...]]:
             if all(b.size * demand.lot_bytes <= n for b, n in zip(stage, rooms, strict=True)):
                 yield stage
 
-    for groups in filter(None, arrangements([*fleet.devices])):
+    for groups in filter(None, arrangements(sorted(fleet.devices))):
         for spans in divisions(demand.layers, len(groups)):
             if all(map(fleet.can_group, groups)):
                 each = (stages(g, *span) for g, span in zip(sorted(groups), spans, strict=True))
                 yield from (tuple(chain(*route)) for route in product(*each))
 
 
-def measure(seed: int) -> dict[str, Any]:
-    """One fleet: the optimum's price as a share of the auction's, and of one bidder's."""
-    fleet = instance(seed)
-    bids = [plan(fleet, node).price_ns for node in fleet.devices]
+def measure(seed: int) -> Prices:
+    world = instance(seed)
+    world.run(SETTLE_S)
+    swarm = world.nodes()[0].slots[0].swarm
+    offers = participants(world.demand, swarm.present, incumbents=())
+    fleet = fleet_of(world.demand, offers, swarm.workload)
     pricing = Pricing(CostModel(fleet))
     every = (pricing.slowest(blocks, pricing.replicas(blocks)) for blocks in layouts(fleet))
-    least = min(*bids, *map(pricing.price_ns, every))
-    return {
-        "seed": seed,
-        "devices": len(fleet.devices),
-        "price_ns": min(bids),
-        "auction": least / min(bids),
-        "one bidder": least / Random(seed).choice(bids),
-    }
+    return Prices(
+        optimum=min(map(pricing.price_ns, every)),
+        auction=price_ns(fleet, world.layout),
+        bids=[plan(fleet, node).price_ns for node in fleet.devices],
+    )
