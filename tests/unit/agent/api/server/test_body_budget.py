@@ -24,12 +24,7 @@ from coeld.errors import CoeldError, Overloaded
 from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Installed, Release
 from coeld.wire.requests import Admitted, AnswerEvent
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - any condition
-            await asyncio.sleep(0.001)
+from lab.waiting import until_async
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -140,13 +135,13 @@ def test_a_request_waits_until_the_answer_before_it_ends(
         async with serving(monkeypatch, budget) as post:
             first = await post(chat(1_000_000))
             waiting = asyncio.create_task(post(second()))
-            await until(lambda: budget._waiting)
+            await until_async(lambda: budget._waiting)
             assert (await post(chat())).status_code == 200
             assert not waiting.done()
             await first.aclose()
             assert (await waiting).status_code == 200
             await waiting.result().aclose()
-            await until(lambda: not budget._held)
+            await until_async(lambda: not budget._held)
 
     asyncio.run(main())
 
