@@ -24,6 +24,12 @@ LOTS = [Lot(layer, expert) for layer in range(LAYERS) for expert in range(EXPERT
 LOW, HIGH = ([lot for lot in LOTS if lot.expert // 4 == half] for half in (0, 1))
 PROMPT, TOKENS = list(range(5, 14)), 20
 CHAIN = Span(A, 0, 1), Span(B, 1, 2), Span(C, 2, 3)
+GROUP = (Span((A, B, C), 0, LAYERS),)
+ROUTES = {
+    "group": GROUP,
+    "pipeline": CHAIN,
+    "group led by another device": [Span(A, 0, 1), Span((B, C), 1, LAYERS)],
+}
 DEADLINE_S = 60
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from coeld.errors import EngineGone
 from coeld.wire.requests import Admitted, Arguments, CallBegun, Done, Reasoning, TextDelta
-from tests.unit.agent.api.anthropic.test_anthropic import REQUEST, begun
-from tests.unit.agent.api.openai.test_responses import COUNTS
+from tests.harness.anthropic_messages import REQUEST, begun
+from tests.harness.api_answers import COUNTS
 
 CALL = (CallBegun(0, "c1", "f"), Arguments(0, '{"a": 1}'))
 

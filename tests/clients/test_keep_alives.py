@@ -19,8 +19,7 @@ from coeld.agent.api.ollama.chat import OllamaChat
 from coeld.agent.api.openai.answer import Completions
 from coeld.agent.api.openai.responses import Conversations, Responses
 from coeld.wire.requests import Admitted, Done, TextDelta
-from tests.unit.agent.api.openai.test_responses import COUNTS
-from tests.unit.agent.api.test_answering import MESSAGES, Models
+from tests.harness.api_answers import COUNTS, MESSAGES, Models
 
 ROUTES = {
     "/chat/completions": partial(Completions, "chat"),

@@ -2,20 +2,15 @@
 
 from contextlib import ExitStack, closing
 
-import numpy as np
 import pytest
 
-from coeld.engine.core.request import Scoring
 from coeld.engine.model.batch import Pruning, RowCount
-from coeld.engine.serving.bench.measure import TokenCollector, finish
 from coeld.store.store import Store
 from lab.engines.span_devices import CHAIN, A, B, C, D, Device, copied, gathered, routed
 from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import write_folder
-from lab.models.tiny_hybrids import golden_tokens
+from tests.harness.attention_pruning import PROMPT, PRUNING, scored
 
-PROMPT = golden_tokens().tolist()[:1450]
-PRUNING = Pruning(4, 1418, b"", frozenset(), 100, bytes([20, 70]), bytes([30, 60]))
 LAYOUTS = {"group": gathered, "pipeline": lambda devices: routed(devices, CHAIN)}
 
 
@@ -34,16 +29,6 @@ def devices(store, request):
     with ExitStack() as stack:
         made = (Device(manifest, store, node, manifest.demand().lots()) for node in (D, A, B, C))
         yield [stack.enter_context(closing(device)) for device in made]
-
-
-def scored(device: Device, pruning: Pruning | None = PRUNING) -> tuple[bytes, int, int]:
-    """Return the last logits, the pages that could be read, and those skipped."""
-    rows = []
-    request = Scoring("r", PROMPT, 0, TokenCollector(), take=rows.append, first=len(PROMPT) - 4)
-    request.pruning = pruning
-    finish(device.model, request)
-    counts = request.stats.rows
-    return np.vstack(rows).tobytes(), counts[RowCount.PAGES], counts[RowCount.SKIPPED_PAGES]
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)

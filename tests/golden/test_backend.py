@@ -17,7 +17,6 @@ from coeld.engine.model.graphs import some_experts
 from coeld.engine.model.native.sessions import CpuSession
 from coeld.engine.model.ort import cpu
 from coeld.engine.model.weights import Weights
-from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.open_model import OpenModel
 from coeld.errors import OnnxRuntimeError
 from coeld.ids import Lot
@@ -31,9 +30,8 @@ from lab.models.quantized import write_granite
 from lab.models.tiny_checkpoints import FAMILIES, write_folder
 from lab.models.tiny_hybrids import HYBRIDS, write_hybrid
 from tests.conftest import GRANITE
-
-ROUNDING = 0.04
-"""The back ends may round activations to int8 differently."""
+from tests.harness.logits import ROUNDING, assert_like_native
+from tests.harness.open_models import on_backend
 
 
 def imported(root: Path, family: str = "olmoe", **precision):
@@ -59,21 +57,6 @@ def device(moe):
         yield make
 
 
-def opened(manifest, store, backend="onnxruntime", **holding) -> OpenModel:
-    model = OpenModel(manifest, store)
-    model.use_backend(backend)
-    model.hold_everything(**holding)
-    return model
-
-
-def assert_like_native(model: OpenModel, store: Store, **holding) -> None:
-    """Compare the median token: a rare one is routed to another expert."""
-    both = model, opened(model.manifest, store, "native", **holding)
-    found, expected = (logits_of(each, range(5, 45), range(40)) for each in both)
-    errors = np.linalg.norm(found - expected, axis=1) / np.linalg.norm(expected, axis=1)
-    assert np.median(errors) < ROUNDING
-
-
 def rows(request) -> int:
     return request.stats.rows[RowCount.ONNXRUNTIME]
 
@@ -87,7 +70,7 @@ def all_rows(shape, request) -> int:
 def test_int8_experts_run_as_they_are_stored_and_are_in_memory_once(moe) -> None:
     manifest, store = moe
     with patch.object(cpu, "CpuSession", wraps=CpuSession) as opening:
-        model = opened(*moe)
+        model = on_backend(*moe)
     stored = {store.blob_path(ref).read_bytes() for layer in manifest.experts for ref in layer}
     assert {bytes(call.args[0]) for call in opening.call_args_list} == stored
     assert not any(expert.tensors for expert in model.experts.held.resident.values())
@@ -157,7 +140,7 @@ def test_every_family_computes_all_its_experts_there(tmp_path, device, family) -
 def test_stripes_run_in_generated_graphs(tmp_path, kinds) -> None:
     source, store = write_granite(tmp_path / "m.gguf", kinds.split()), Store(tmp_path)
     with patch.object(slices, "LOTS_MAX", 1):
-        model = opened(import_file(store, source, "m"), store)
+        model = on_backend(import_file(store, source, "m"), store)
     assert (model.manifest.shape.stripes, model.backend.native_for) == (2, ())
     assert_like_native(model, store)
 
@@ -166,13 +149,13 @@ def test_stripes_run_in_generated_graphs(tmp_path, kinds) -> None:
 @pytest.mark.parametrize("bits", [2, 3, 4, 32])
 def test_other_bit_widths_run_as_they_are_stored(tmp_path, bits) -> None:
     manifest, store = imported(tmp_path, "gpt_oss", bits=bits)
-    model = opened(manifest, store)
+    model = on_backend(manifest, store)
     assert model.backend.native_for == ()
     assert_like_native(model, store)
 
 
 def test_what_stays_native_for_lack_of_memory_is_named(moe) -> None:
-    model = opened(*moe, requantized=[1])
+    model = on_backend(*moe, requantized=[1])
     assert model.backend.native_for == ("requantized experts",)
     with closing(model.offloader):
         model.offloader.budget_bytes = moe[0].weights_bytes * 3 // 4
@@ -184,7 +167,7 @@ def test_what_stays_native_for_lack_of_memory_is_named(moe) -> None:
 
 def test_experts_that_onnx_runtime_computes_wrongly_stay_native_and_are_named(moe) -> None:
     with patch.object(CpuSession, "run", lambda _self, x, _columns: 0 * x):
-        model = opened(*moe)
+        model = on_backend(*moe)
     assert model.backend.native_for == (
         "experts in 8 bits: ONNX Runtime's results differ by 100 %",
     )
@@ -193,7 +176,7 @@ def test_experts_that_onnx_runtime_computes_wrongly_stay_native_and_are_named(mo
 
 def test_a_check_that_fails_while_another_expert_is_opened_keeps_both_native(moe) -> None:
     with patch.object(cpu.CpuProvider, "open", side_effect=lambda source: source.weights()) as seen:
-        opened(*moe)
+        on_backend(*moe)
     first, second = (call.args[0] for call in seen.call_args_list[:2])
     provider = cpu.CpuProvider(moe[0])
 

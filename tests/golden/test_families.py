@@ -9,14 +9,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from coeld.engine.serving.bench.measure import logits_of
-from coeld.engine.serving.open_model import OpenModel
 from coeld.importing.importer import Precision
 from coeld.store.store import Store
-from lab.models.importing import import_file
 from lab.models.memory_checkpoint import gguf_spelling
 from lab.models.tiny_checkpoints import FAMILIES, digest, write_folder
 from lab.models.tiny_files import write_gguf
+from tests.harness.logits import imported_logits, log_softmax
 
 GOLDEN = Path(__file__).with_name("families")
 NAMES = sorted(FAMILIES)
@@ -32,23 +30,9 @@ def folders(tmp_path_factory) -> Path:
     return root
 
 
-def imported_logits(store: Store, source: Path, tokens: np.ndarray, precision: Precision):
-    """(sequences, length, V)"""
-    manifest = import_file(store, source, "tiny", precision=precision)
-    model = OpenModel(manifest, store)
-    model.hold_everything()
-    return np.stack([logits_of(model, row.tolist(), range(len(row))) for row in tokens])
-
-
 def golden(name: str) -> tuple[np.ndarray, np.ndarray]:
     found = np.load(GOLDEN / f"{name}.npz")
     return found["tokens"], found["logits"]
-
-
-def log_softmax(logits: np.ndarray) -> np.ndarray:
-    wide = logits.astype(np.float64)
-    wide -= wide.max(-1, keepdims=True)
-    return wide - np.log(np.exp(wide).sum(-1, keepdims=True))
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -1,7 +1,6 @@
 """Families whose layers differ: the logits of transformers, and the same bits however they run."""
 
 from functools import cache
-from pathlib import Path
 
 import gguf
 import numpy as np
@@ -9,7 +8,6 @@ import pytest
 
 from coeld.engine.model import native
 from coeld.engine.serving.bench.measure import logits_of
-from coeld.engine.serving.open_model import OpenModel
 from coeld.engine.worker.kernels import run_reference
 from coeld.importing.families import blueprint
 from coeld.importing.formats.hf_folder import HfFolder
@@ -25,8 +23,8 @@ from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import digest
 from lab.models.tiny_files import write_gguf
 from lab.models.tiny_hybrids import HYBRIDS, IN_GGUF, ROWS, golden_tokens, write_hybrid
-from tests.golden.test_families import log_softmax
-from tests.golden.test_offloading import opened
+from tests.harness.logits import log_softmax
+from tests.harness.open_models import imported, opened
 
 TOKENS = golden_tokens().tolist()
 FIRST = range(56)
@@ -49,11 +47,6 @@ def stores(tmp_path_factory, folders):
         return made
 
     return store
-
-
-def imported(root: Path, source: Path, precision: Precision) -> OpenModel:
-    import_file(store := Store(root / "store"), source, "tiny", precision=precision)
-    return opened(store)
 
 
 def difference(name: str, found: np.ndarray) -> float:

@@ -18,10 +18,9 @@ from coeld.store.tile_formats import LOW_BIT_FORMATS
 from lab.engines.span_devices import A, B, C, Device, gathered
 from lab.models.importing import import_file
 from lab.models.quantized import write_granite
-from tests.golden import test_backend
-from tests.golden.test_offloading import logits, manifest_of, opened
-from tests.golden.test_quantized_sources import distance
 from tests.harness.experts import summed
+from tests.harness.logits import assert_like_native, distance, logits
+from tests.harness.open_models import manifest_of, on_backend, opened
 
 KINDS = [kind for kind in LOW_BIT_FORMATS if kind != "Q2_0_G128"]
 """No file has both kinds of Q2_0."""
@@ -85,7 +84,7 @@ def test_onnx_runtime_runs_a_stored_expert_and_the_whole_model(striped, alone) -
     session = CpuSession(striped.blob_path(manifest.experts[1][2]).read_bytes(), gated=True)
     expected = session.run(x, x.shape[1])
     assert np.std(summed(alone.experts, 1, [2], x) - expected) < 0.03 * np.std(expected)
-    test_backend.assert_like_native(test_backend.opened(manifest, striped), striped)
+    assert_like_native(on_backend(manifest, striped), striped)
 
 
 def test_a_pruned_prompt_gives_the_same_tokens_alone_and_in_a_group(striped) -> None:

@@ -24,8 +24,9 @@ from lab.engines.span_devices import A, B, Device, gathered
 from lab.models.importing import import_file
 from lab.models.quantized import write_granite
 from lab.models.tiny_checkpoints import FAMILIES, write_folder
+from tests.harness.logits import TOKENS, logits
+from tests.harness.open_models import budget, manifest_of, opened
 
-TOKENS = range(3, 43)
 KINDS = "whole", "sliced", "striped", "biased", "older stripes"
 
 
@@ -49,23 +50,6 @@ def store(stores, tmp_path):
     return Store(shutil.copytree(stores["sliced"].root, tmp_path / "store"))
 
 
-def manifest_of(store):
-    return store.manifest(*store.names())
-
-
-def budget(manifest, share, lots=None):
-    """With room for that share of the experts."""
-    demand = manifest.demand()
-    each = demand.carried_bytes + share * demand.expert_bytes
-    return int(demand.trunk_bytes + len(lots or demand.lots()) * each)
-
-
-def opened(store, share=None) -> OpenModel:
-    model = OpenModel(manifest := manifest_of(store), store)
-    model.hold_everything(budget_bytes=UNLIMITED if share is None else budget(manifest, share))
-    return model
-
-
 def give(model, share, lots=None) -> None:
     model.offloader.budget_bytes = budget(model.manifest, share, lots)
     model.measure_memory()
@@ -78,10 +62,6 @@ def offloading(store, share, node=A, lots=None) -> Device:
     device.model.load(lots or manifest.demand().lots())
     give(device.model, share, lots)
     return device
-
-
-def logits(model):
-    return logits_of(model, TOKENS, range(len(TOKENS)))
 
 
 @pytest.mark.parametrize("kind", KINDS)

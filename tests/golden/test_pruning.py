@@ -20,8 +20,8 @@ from lab.engines.span_devices import CHAIN, A, B, C, D, Device, gathered, routed
 from lab.models import tiny_checkpoints
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import HYBRIDS, golden_tokens, write_hybrid
-from tests.golden.test_offloading import manifest_of, opened
-from tests.unit.engine.model.native.test_native import KERNELS
+from tests.harness.kernels import KERNELS
+from tests.harness.open_models import manifest_of, opened
 
 TOKENS = golden_tokens().tolist()
 NAMES = "olmoe", "qwen2_moe", "qwen3_next", "lfm2_moe", "gemma4", "qwen4_moe"

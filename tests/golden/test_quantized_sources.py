@@ -22,10 +22,10 @@ from lab.models.memory_checkpoint import gguf_spelling
 from lab.models.quantized import Type, write_granite
 from lab.models.tiny_checkpoints import FAMILIES
 from lab.models.tiny_files import write_gguf
+from tests.harness.logits import TOKENS, distance
 
 MIXED = "Q4_K F16 Q3_K Q5_K Q2_K IQ4_XS Q4_0 Q8_0 MXFP4 IQ4_NL Q6_K".split()  # noqa: SIM905
 FLOAT32 = Precision(32, 32)
-TOKENS = range(3, 43)
 
 
 @pytest.fixture(scope="module")
@@ -43,12 +43,6 @@ def opened(store, path, precision=None, requantized=()) -> OpenModel:
     model = OpenModel(store.manifest(manifest.name), store)
     model.hold_everything(requantized)
     return model
-
-
-def distance(model: OpenModel, reference: OpenModel) -> float:
-    """The median over tokens: rounding may flip a router's near-tie for a few."""
-    found, exact = (logits_of(each, TOKENS, range(len(TOKENS))) for each in (model, reference))
-    return np.median(np.linalg.norm(found - exact, axis=1) / np.linalg.norm(exact, axis=1))
 
 
 @pytest.mark.parametrize("name", sorted(FAMILIES))

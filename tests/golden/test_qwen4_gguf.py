@@ -15,7 +15,7 @@ from lab.daemons.hub_server import running_hub
 from lab.models.hybrid_gguf import GOLDEN, converted
 from lab.models.importing import import_file
 from lab.models.tiny_files import Type, write_gguf
-from tests.golden.test_hybrids import imported
+from tests.harness.open_models import imported
 
 
 def test_the_tokens_are_those_of_llama_cpp(tmp_path: Path) -> None:

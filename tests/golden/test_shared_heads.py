@@ -13,7 +13,7 @@ from coeld.wire.layout import shares
 from lab.engines.span_devices import A, B, C, D, Device, copied, gathered
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import HYBRIDS, golden_tokens, tensors_of, write_hybrid
-from tests.golden.test_attention_pruning import scored
+from tests.harness.attention_pruning import scored
 
 TOKENS = golden_tokens().tolist()
 ATTENTION_LAYER = 1

@@ -20,7 +20,7 @@ from coeld.ui.cli import main
 from lab.engines.span_devices import A, B, Device, gathered
 from lab.models.importing import import_file, quiet
 from lab.models.tiny_checkpoints import FAMILIES, write_folder
-from tests.golden.test_families import imported_logits
+from tests.harness.logits import imported_logits
 
 TOKENS = np.arange(3, 27)[None]
 

@@ -13,7 +13,8 @@ from lab.engines.span_devices import CHAIN, A, B, C, D, Device, copied, gathered
 from lab.models.hybrid_gguf import GOLDEN
 from lab.models.tiny_hybrids import ROWS, golden_tokens, write_hybrid
 from lab.models.tiny_vision import write_seeing
-from tests.golden.test_vision import FLOAT32, Recording, add, difference, prompt_of
+from tests.harness.logits import Recording, difference
+from tests.harness.vision import FLOAT32, add, prompt_of
 
 TOKENS = golden_tokens().tolist()
 SLOW = pytest.mark.slow

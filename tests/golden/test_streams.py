@@ -15,8 +15,7 @@ from lab.engines.layouts import Span
 from lab.engines.span_devices import HIGH, LOTS, LOW, A, B, C, D, Device, copied, gathered, routed
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import golden_tokens, write_hybrid
-from tests.golden.test_families import log_softmax
-from tests.unit.engine.core.test_scheduler import Recording
+from tests.harness.logits import Recording, log_softmax
 
 TOKENS = golden_tokens().tolist()
 

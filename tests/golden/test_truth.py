@@ -23,6 +23,7 @@ from lab import SWARM
 from lab.engines.layouts import Span, layout_of
 from tests.conftest import REAL_MODEL
 from tests.harness.engine import swarm_of, swarm_with_table
+from tests.harness.logits import log_softmax
 from tests.reference import gguf_numpy, hf_llama
 
 pytestmark = pytest.mark.model
@@ -59,12 +60,6 @@ def reference(tmp_path_factory, real_store) -> gguf_numpy.Reference:
     folder, files = tmp_path_factory.mktemp("download"), ["config.json", "model.safetensors"]
     snapshot_download(repository, revision=commit, allow_patterns=files, local_dir=folder)
     return hf_llama.load(folder)
-
-
-def log_softmax(logits):
-    wide = logits.astype(np.float64)
-    wide -= wide.max(-1, keepdims=True)
-    return wide - np.log(np.exp(wide).sum(-1, keepdims=True))
 
 
 @pytest.mark.parametrize("count", [192, pytest.param(512, marks=pytest.mark.slow)])

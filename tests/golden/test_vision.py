@@ -6,12 +6,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from coeld.engine.core.request import Request, Scoring
-from coeld.engine.core.sampler import Sampler
+from coeld.engine.core.request import Request
 from coeld.engine.serving.bench.measure import TokenCollector, finish
-from coeld.engine.serving.open_model import OpenModel
-from coeld.engine.serving.text.prompts import prompt_for
-from coeld.engine.serving.text.tokenizer import Context
 from coeld.engine.serving.vision.clips import Clip, clip_inputs
 from coeld.engine.serving.vision.encoder import VisionEncoder
 from coeld.engine.serving.vision.images import ImageFile
@@ -20,66 +16,20 @@ from coeld.importing.encoders.vision_import import VisionImport
 from coeld.importing.families import blueprint
 from coeld.importing.formats.hf_folder import HfFolder
 from coeld.store.store import Store
-from coeld.ui.cli import main
-from coeld.wire.requests import GenerationRequest, Message
 from lab.models.importing import quiet
 from lab.models.tiny_checkpoints import digest
-from lab.models.tiny_vision import ENCODERS, IMAGES, PIXELS_MAX, TEXTS, write_seeing
-from tests.golden.test_offloading import opened
+from lab.models.tiny_vision import ENCODERS, IMAGES, PIXELS_MAX, write_seeing
+from tests.harness.logits import Recording, difference
+from tests.harness.open_models import opened
+from tests.harness.vision import FLOAT32, add, logits_of, prompt_of
 
 GOLDEN = Path(__file__).with_name("vision")
-MARKS = "1" * 24, "2" * 24
-FLOAT32 = "--bits", "32", "--trunk-bits", "32"
-STRIDE = 4
 pytestmark = pytest.mark.parametrize("family", ENCODERS)
-
-
-class Recording(Sampler):
-    """Greedy."""
-
-    top = 0
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.logits = []
-
-    def choose(self, logits) -> int:
-        self.logits.append(logits.copy())
-        return int(logits.argmax())
 
 
 @pytest.fixture(scope="module")
 def folders(tmp_path_factory):
     return cache(lambda family: write_seeing(tmp_path_factory.mktemp(family), family))
-
-
-def add(store: Store, source: Path, *options: str) -> None:
-    assert (
-        main(["model", "add", str(source), "--name", "tiny", "--store", str(store.root), *options])
-        == 0
-    )
-
-
-def prompt_of(model: OpenModel):
-    content = TEXTS[0] + MARKS[0] + TEXTS[1] + MARKS[1] + TEXTS[2]
-    ask = GenerationRequest(
-        messages=(Message(role="user", content=content),),
-        images=dict(zip(MARKS, IMAGES, strict=True)),
-    )
-    return prompt_for(model.text, ask, Context(4096, "", ""))
-
-
-def logits_of(model: OpenModel) -> np.ndarray:
-    prompt, chunks = prompt_of(model), []
-    finish(
-        model,
-        Scoring("s", prompt.tokens, 0, TokenCollector(), images=prompt.images, take=chunks.append),
-    )
-    return np.concatenate(chunks)[::STRIDE]
-
-
-def difference(found: np.ndarray, expected: np.ndarray) -> float:
-    return float(np.abs(found - expected).max() / np.abs(expected).max())
 
 
 def test_float32_logits_are_those_of_transformers_also_in_decode(folders, tmp_path, family) -> None:

@@ -47,6 +47,27 @@ NO_THINKING = "{{ '<think></think>' if enable_thinking is false }}"
 NO_QUERY = (
     "{{ raise_exception('no query') if not messages | selectattr('role', 'eq', 'user') | list }}"
 )
+REWRITING = (
+    "Today is {{ strftime_now('%d %B') }}. {{ tools | tojson if tools }}"
+    "{% for m in messages %}<{{ m.role }}>"
+    "{% set is_over = messages[loop.index:] | selectattr('role', 'eq', 'user') | list %}"
+    "{% if m.role == 'assistant' and (SWITCH or not is_over) %}"
+    "<think>{{ m.reasoning_content }}</think>{% endif %}{{ m.content }}"
+    "{% for c in m.tool_calls or [] %}<tool_call>{{ c.function | tojson }}</tool_call>{% endfor %}"
+    "{% endfor %}<assistant><think>{{ '</think>' if enable_thinking is false }}"
+)
+"""It prints the date like gpt-oss, and drops the reasoning of finished turns like Qwen3.5."""
+REASONING_MARKS = {
+    "qwen": ("<think>", "</think>"),
+    "qwen3.5": ("", "</think>"),
+    "lfm": ("<think>", "</think>"),
+    "gemma": ("<|channel>thought", "<channel|>"),
+    "mistral-named": ("[THINK]", "[/THINK]"),
+    "gpt-oss": (
+        "<|channel|>analysis<|message|>",
+        "<|end|><|start|>assistant<|channel|>final<|message|>",
+    ),
+}
 
 
 def turns(extra: str = "") -> str:
@@ -183,3 +204,7 @@ def closing_bias(text: ModelText, bias: float) -> dict[int, float]:
     ends = '"', "'", '<|"|>', ",", "}", "]", ")", "<|end|>", "</think>", "<channel|>", "</param>"
     ids = [text.tokenizer.token_to_id(one) for one in ends]
     return {one: bias for one in (*ids, *text.manifest.eos_tokens) if one is not None}
+
+
+def passage(name: object, words: int = 100) -> str:
+    return f"q{name}q" + " the" * words

@@ -7,21 +7,15 @@ does.
 import platform
 import re
 import shutil
-import subprocess
-from collections.abc import Callable
-from functools import cache
 from pathlib import Path
 
 import pytest
 
-import coeld.engine.model.native
+from coeld.engine.model.native import library
+from tests.native.compiling import ARM_GCC, KERNELS, OPERATORS, build, run
 
-KERNELS = Path(coeld.engine.model.native.__file__).with_name("kernels")
-OPERATORS = KERNELS.with_name("operators")
 FORMS = Path(__file__).parent / "forms.c"
 MIXERS = FORMS.with_name("mixers.c"), OPERATORS / "delta_net.c", OPERATORS / "short_conv.c"
-FLAGS = ["-O2", "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math"]
-FLAGS += [f"-I{KERNELS}", f"-I{OPERATORS}"]
 DPBUSD = """
 #include <immintrin.h>
 #include <stdint.h>
@@ -50,43 +44,19 @@ EMULATED(_mm256, __m256i) EMULATED(_mm512, __m512i)
 """
 
 
-@pytest.fixture(scope="module")
-def objects(tmp_path_factory) -> Callable[[str, Path], Path]:
-    """Compiles one file with one compiler, once: what the kernels are made of takes seconds."""
-    folder = tmp_path_factory.mktemp("objects")
-
-    @cache
-    def compiled(compiler: str, source: Path) -> Path:
-        made = folder / f"{compiler}-{len(list(folder.iterdir()))}.o"
-        subprocess.run([compiler, *FLAGS, "-c", source, "-o", made], check=True)
-        return made
-
-    return compiled
+def for_arm(program: Path, *main: Path) -> Path:
+    variants = (KERNELS / f"{name}.c" for name in ("dotprod", "neon", "plain"))
+    return build(program, *main, *variants, compiler=ARM_GCC)
 
 
-def linked(
-    objects: Callable[[str, Path], Path], compiler: str, instead: Path | None = None, main=(FORMS,)
-) -> Path:
-    """The program that compares all forms of the kernels, with one source `instead` of its own."""
-    names = "avx2", "avx512", "avxvnni", "dotprod", "neon", "plain", "vnni"
-    sources = [
-        instead if instead and instead.stem == name else KERNELS / f"{name}.c" for name in names
-    ]
-    files = [objects(compiler, file) for file in (*main, *sources)]
-    program = files[0].with_suffix("")
-    subprocess.run([compiler, *files, "-static", "-o", program, "-lm"], check=True)
-    return program
-
-
-def run(*command: str | Path) -> str:
-    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+def compare_with_plain(variant: Path) -> str:
+    others = KERNELS / "avx2.c", KERNELS / "plain.c"
+    return run(build(variant.with_suffix(""), FORMS, variant, *others))
 
 
 def test_this_processor(tmp_path) -> None:
     """The kernels as they are installed."""
-    program, kernels = tmp_path / "forms", coeld.engine.model.native.library()
-    subprocess.run(["gcc", *FLAGS, FORMS, kernels, "-o", program, "-lm"], check=True)
-    found = run(program)
+    found = run(build(tmp_path / "forms", FORMS, library()))
     assert platform.machine() not in ("x86_64", "aarch64") or "0 of 956 forms differ" in found
 
 
@@ -96,9 +66,7 @@ def checksums(printed: str) -> dict[str, str]:
 
 @pytest.fixture
 def mixers_here(tmp_path) -> dict[str, str]:
-    program, kernels = tmp_path / "mixers", coeld.engine.model.native.library()
-    subprocess.run(["gcc", *FLAGS, *MIXERS, kernels, "-o", program, "-lm"], check=True)
-    return checksums(run(program))
+    return checksums(run(build(tmp_path / "mixers", *MIXERS, library())))
 
 
 def test_recurrent_mixers_have_the_same_bits_at_every_vector_width(mixers_here) -> None:
@@ -108,13 +76,13 @@ def test_recurrent_mixers_have_the_same_bits_at_every_vector_width(mixers_here) 
 @pytest.mark.slow
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="x86 only")
 @pytest.mark.parametrize("name", ["vnni", "avxvnni"])
-def test_the_instruction_that_multiplies_and_adds_bytes(objects, tmp_path, name) -> None:
+def test_the_instruction_that_multiplies_and_adds_bytes(tmp_path, name) -> None:
     emulated = re.sub(r",avx512\w+|,avxvnni", "", (KERNELS / f"{name}.c").read_text())
     emulated = re.sub(r"__builtin_cpu_supports\(\"\w+\"\)", "1", emulated)
     emulated = re.sub(r"_mm\d+_dpbusd_(avx_)?epi32", "emulated", emulated)
     at = emulated.index("#define DOT")
     (tmp_path / f"{name}.c").write_text(emulated[:at] + DPBUSD + emulated[at:])
-    assert f"\n{name}: 0 of 956" in "\n" + run(linked(objects, "gcc", tmp_path / f"{name}.c"))
+    assert f"\n{name}: 0 of 956" in "\n" + compare_with_plain(tmp_path / f"{name}.c")
 
 
 @pytest.mark.slow
@@ -126,8 +94,7 @@ def test_vnni_kernels_at_their_full_width(tmp_path) -> None:
     names = "".join(f"#define _mm{n}_dpbusd_epi32 emulated_mm{n}\n" for n in (256, 512))
     at = source.index("#define DOT")
     (tmp_path / "vnni.c").write_text(source[:at] + DPBUSD_WITHOUT_VNNI + names + source[at:])
-    program, kernels = tmp_path / "forms", coeld.engine.model.native.library()
-    run("gcc", *FLAGS, FORMS, tmp_path / "vnni.c", kernels, "-o", program, "-lm")
+    program = build(tmp_path / "forms", FORMS, tmp_path / "vnni.c", library())
     assert run(program).startswith("vnni: 0 of 956")
 
 
@@ -135,20 +102,20 @@ def test_vnni_kernels_at_their_full_width(tmp_path) -> None:
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="x86 only")
 @pytest.mark.skipif(not Path("/usr/include/simde").exists(), reason="needs libsimde-dev")
 @pytest.mark.parametrize("defines", ["", "#define DPBUSD dpbusd\n"], ids=["bw", "vnni"])
-def test_tiled_kernels_with_512_bit_vectors(objects, tmp_path, defines) -> None:
+def test_tiled_kernels_with_512_bit_vectors(tmp_path, defines) -> None:
     (tmp_path / "avx512.c").write_text(defines + FORMS.with_name("emulated_avx512.c").read_text())
-    assert "emulated: 0 of 956" in run(linked(objects, "gcc", tmp_path / "avx512.c"))
+    assert "emulated: 0 of 956" in compare_with_plain(tmp_path / "avx512.c")
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(
-    not (shutil.which("aarch64-linux-gnu-gcc") and shutil.which("qemu-aarch64")),
+    not (shutil.which(ARM_GCC) and shutil.which("qemu-aarch64")),
     reason="needs gcc-aarch64-linux-gnu and qemu-user",
 )
-def test_arm(objects, mixers_here) -> None:
-    found = run("qemu-aarch64", "-cpu", "max", linked(objects, "aarch64-linux-gnu-gcc"))
+def test_arm(tmp_path, mixers_here) -> None:
+    found = run("qemu-aarch64", "-cpu", "max", for_arm(tmp_path / "forms", FORMS))
     assert "neon: 0 of 956" in found
     assert "dotprod: 0 of 956" in found
-    mixers = linked(objects, "aarch64-linux-gnu-gcc", main=MIXERS)
+    mixers = for_arm(tmp_path / "mixers", *MIXERS)
     expected = dict.fromkeys(("dotprod", "neon", "plain"), mixers_here["plain"])
     assert checksums(run("qemu-aarch64", "-cpu", "max", mixers)) == expected

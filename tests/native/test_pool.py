@@ -1,14 +1,13 @@
 """The thread pool of the kernels."""
 
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from tests.native.test_forms import FLAGS, OPERATORS
+from tests.native.compiling import OPERATORS, build, numbers
 
-HANG_S = 60
+SOURCES = Path(__file__).with_name("pool.c"), OPERATORS / "pool.c"
 AFTER_A_PRODUCT = """
 import time, psutil
 from coeld.engine.worker.timing import MAKERS
@@ -35,20 +34,9 @@ print(psutil.Process().num_threads() - before)
 """
 
 
-def build(folder: Path, *flags: str) -> Path:
-    sources = Path(__file__).with_name("pool.c"), OPERATORS / "pool.c"
-    subprocess.run(["gcc", *FLAGS, *flags, *sources, "-pthread", "-o", folder / "pool"], check=True)
-    return folder / "pool"
-
-
-def numbers(*command: object) -> list[int]:
-    printed = subprocess.check_output([*map(str, command)], text=True, timeout=HANG_S)
-    return [*map(int, printed.split())]
-
-
 @pytest.fixture(scope="module")
 def program(tmp_path_factory) -> Path:
-    return build(tmp_path_factory.mktemp("pool"))
+    return build(tmp_path_factory.mktemp("pool") / "pool", *SOURCES)
 
 
 @pytest.mark.parametrize(("threads", "callers"), [(1, 2), (2, 1), (4, 1), (3, 4), (12, 2)])
@@ -66,5 +54,5 @@ def test_idle_workers_sleep_and_let_the_process_end() -> None:
 
 @pytest.mark.slow
 def test_the_thread_sanitizer_finds_no_race(tmp_path) -> None:
-    sanitized = build(tmp_path, "-fsanitize=thread")
+    sanitized = build(tmp_path / "pool", *SOURCES, flags=["-fsanitize=thread"])
     assert numbers("setarch", "--addr-no-randomize", sanitized, 4, 3) == [0, 4]

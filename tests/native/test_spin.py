@@ -1,29 +1,24 @@
 """A rank that spins and loads weights while it waits for an all-reduce, here and on Arm."""
 
 import shutil
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from coeld.engine.model.native.structs import Fault
-from tests.native.test_forms import OPERATORS
-from tests.native.test_pool import numbers
+from tests.native.compiling import ARM_GCC, OPERATORS, build, numbers
 
 HERE = Path(__file__).parent
 ALL_REDUCE = OPERATORS.with_name("allreduce")
 SOURCES = [ALL_REDUCE / f"{name}.c" for name in ("step", "preload", "packing", "seal", "wire")]
-ARM = "aarch64-linux-gnu-gcc", "qemu-aarch64"
+ARM = ARM_GCC, "qemu-aarch64"
 SUM, OWN_SUM, WEIGHTS_BYTES, EXCHANGES = 255_255, 255, 1 << 20, 5
 needs_arm = pytest.mark.skipif(not all(map(shutil.which, ARM)), reason=f"needs {' and '.join(ARM)}")
 
 
-def build(compiler: str, program: Path, *sources: Path) -> Path:
-    flags = ["-O3", "-static"] if compiler == ARM[0] else []
-    command = [compiler, *flags, f"-I{OPERATORS}", *sources, OPERATORS / "pool.c", "-pthread"]
-    subprocess.run([*command, "-ldl", "-o", program], check=True, capture_output=True)
-    return program
+def with_pool(compiler: str, program: Path, *sources: Path) -> Path:
+    return build(program, *sources, OPERATORS / "pool.c", compiler=compiler, flags=["-O3"])
 
 
 @pytest.fixture(
@@ -31,7 +26,9 @@ def build(compiler: str, program: Path, *sources: Path) -> Path:
 )
 def wait(request, tmp_path_factory) -> Callable[[str, int], list[int]]:
     compiler, *emulator = request.param
-    program = build(compiler, tmp_path_factory.mktemp("spin") / "spin", HERE / "spin.c", *SOURCES)
+    program = with_pool(
+        compiler, tmp_path_factory.mktemp("spin") / "spin", HERE / "spin.c", *SOURCES
+    )
     return lambda way, preload_bytes: numbers(*emulator, program, way, preload_bytes)
 
 
@@ -53,4 +50,4 @@ def test_a_silent_peer_still_misses_its_deadline(wait) -> None:
 @pytest.mark.slow
 @needs_arm
 def test_the_pool_runs_loops_and_offered_work_on_arm(tmp_path) -> None:
-    assert numbers(ARM[1], build(ARM[0], tmp_path / "pool", HERE / "pool.c"), 4, 3) == [0, 4]
+    assert numbers(ARM[1], with_pool(ARM[0], tmp_path / "pool", HERE / "pool.c"), 4, 3) == [0, 4]

@@ -1,6 +1,5 @@
 """How the matrices of a prompt are divided among threads."""
 
-import subprocess
 from collections.abc import Callable
 from math import ceil
 from pathlib import Path
@@ -8,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from coeld.engine.model.native import library
-from tests.native.test_forms import FLAGS, run
+from tests.native.compiling import build, run
 
 Division = dict[int, tuple[int, ...]]
 
@@ -16,7 +15,7 @@ Division = dict[int, tuple[int, ...]]
 @pytest.fixture(scope="module")
 def divide(tmp_path_factory) -> Callable[[int], Division]:
     program, source = tmp_path_factory.mktemp("tasks") / "tasks", Path(__file__).parent / "tasks.c"
-    subprocess.run(["gcc", *FLAGS, source, library(), "-o", program, "-lm"], check=True)
+    build(program, source, library())
 
     def by_threads(outputs: int) -> Division:
         lines = (map(int, line.split()) for line in run(program, str(outputs)).splitlines())

@@ -11,7 +11,7 @@ from coeld.store.store import Store
 from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import FAMILIES, write_folder
 from lab.models.tiny_hybrids import write_hybrid
-from tests.native.test_forms import FLAGS, KERNELS, run
+from tests.native.compiling import KERNELS, build, run
 from tests.native.threaded import THREADS, logits
 
 SANITIZERS = {"address,undefined": "libasan.so", "thread": "libtsan.so"}
@@ -49,8 +49,8 @@ def sanitized(request, tmp_path_factory) -> tuple[Path, str]:
         pytest.skip(f"gcc has no {runtime}")
     library = tmp_path_factory.mktemp("sanitized") / "sanitized.so"
     sources = [file for file in KERNELS.parent.glob("*/*.c") if file.parent != KERNELS]
-    flags = *FLAGS, "-Og", "-g1", f"-fsanitize={request.param}", "-fno-sanitize-recover=all"
-    run("gcc", *flags, "-shared", "-fPIC", *sources, KERNELS / "plain.c", "-o", library, "-lm")
+    flags = "-Og", "-g1", f"-fsanitize={request.param}", "-fno-sanitize-recover=all"
+    build(library, *sources, KERNELS / "plain.c", flags=[*flags, "-shared", "-fPIC"])
     return library, runtime
 
 

@@ -7,25 +7,15 @@ from random import Random
 
 from msgspec import structs
 
-from coeld.engine.core.sampler import Sampler
 from coeld.engine.model import native
 from coeld.store.store import Store
 from lab.engines import trusted
 from lab.engines.span_devices import DEADLINE_S, Device, following, random_tokens, table
+from tests.harness.logits import Recording
 
 THREADS, NEW_TOKENS = 6, 6
 PROMPT_TOKENS = 270, 7
 """The longer prompt has two partitions of attention, and shares its batches with the shorter."""
-
-
-class Recorder(Sampler):
-    def __init__(self) -> None:
-        super().__init__(top_logprobs=0)  # so that ranks send all logits
-        self.rows: list[bytes] = []
-
-    def choose(self, logits):
-        self.rows.append(logits.tobytes())
-        return super().choose(logits)
 
 
 def encrypted_group(folder: Path, ranks: int, stack: ExitStack) -> Device:
@@ -43,7 +33,7 @@ def encrypted_group(folder: Path, ranks: int, stack: ExitStack) -> Device:
 
 
 def logits(folder: Path, threads: int, ranks: int) -> list[list[bytes]]:
-    recorders = [Recorder() for _ in PROMPT_TOKENS]
+    recorders = [Recording() for _ in PROMPT_TOKENS]
     with ExitStack() as stack:
         native.set_threads(threads)
         stack.callback(native.set_threads, 1)
@@ -52,5 +42,5 @@ def logits(folder: Path, threads: int, ranks: int) -> list[list[bytes]]:
             leader.submit(NEW_TOKENS, random_tokens(Random(count), count), sampler=recorder)
         leader.finish()
         assert (leader.failed, len(leader.calls())) == ([], ranks - 1)
-    assert all(len(recorder.rows) == NEW_TOKENS for recorder in recorders)
-    return [recorder.rows for recorder in recorders]
+    assert all(len(recorder.logits) == NEW_TOKENS for recorder in recorders)
+    return [[row.tobytes() for row in recorder.logits] for recorder in recorders]

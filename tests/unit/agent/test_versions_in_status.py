@@ -6,7 +6,7 @@ from coeld import __version__
 from coeld.diagnosis.verdict import decide
 from coeld.ui.render.overview import overview
 from tests.harness.swarm_status import swarm, typed
-from tests.unit.diagnosis.test_verdict import ALONE, ATTIC, GARAGE, KITCHEN, NOW, SHORT, verdict_of
+from tests.harness.verdicts import ALONE, ATTIC, GARAGE, KITCHEN, NOW, SHORT, verdict_of
 
 MIXED = [one | {"coeld_version": v} for one, v in ((KITCHEN, "1"), (ATTIC, "2"), (GARAGE, "2"))]
 

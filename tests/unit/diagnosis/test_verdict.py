@@ -1,49 +1,23 @@
 """Each situation of a swarm gets the verdict, the cause and the command that its owner needs."""
 
-import copy
 import shlex
-import time
 from typing import Any
 
 import pytest
 from msgspec import structs
 
 from coeld.diagnosis.advice import OTHER_KEY, REFUSED
-from coeld.diagnosis.verdict import SEARCHING, STILL_ANSWERS, UNLOADED, decide
+from coeld.diagnosis.verdict import SEARCHING, STILL_ANSWERS, UNLOADED
 from coeld.ui.cli import parser_for
-from coeld.wire.status import Verdict
-from tests.harness.swarm_status import member, path_to, swarm, typed
-
-NOW = time.mktime((2026, 3, 14, 22, 0, 0, 0, 0, -1))
-KITCHEN, ATTIC, GARAGE = (member(n, name=s) for n, s in enumerate(("kitchen", "attic", "garage")))
-
-
-def seen(device: dict[str, Any], ago_s: int = 34 * 60) -> dict[str, Any]:
-    return {"node": device["node"], "name": device["name"], "last_seen": int(NOW) - ago_s}
+from tests.harness.swarm_status import member, path_to
+from tests.harness.verdicts import ALONE, ATTIC, GARAGE, KITCHEN, SHORT, UNCOVERED, seen, verdict_of
 
 
 def relapsed(cause: str) -> dict[str, Any]:
     return {"relapses": 2, "relapse_cause": cause, "untested": True}
 
 
-def verdict_of(changes: dict[str, Any]) -> Verdict:
-    """Judge garage's status in a healthy swarm of three, after setting these dotted keys."""
-    status = copy.deepcopy(swarm(KITCHEN, ATTIC, GARAGE))
-    status["network"] |= {"encrypted": True, "members": [seen(KITCHEN), seen(ATTIC)]}
-    for dotted, value in changes.items():
-        *parents, key = dotted.split(".")
-        section = status
-        for parent in parents:
-            section = section[parent]
-        assert key in section or key == "avoided"
-        section[key] = value
-    return decide(typed(status), NOW)
-
-
 UNPLUGGED = {"node.members": [KITCHEN | {"status": "dead"}, ATTIC, GARAGE]}
-ALONE = {"node.members": [GARAGE]}
-UNCOVERED = {"node.routes.covered": 60}
-SHORT = UNCOVERED | {"node.routes.missing_bytes": 412_300_000}
 EMPTY = {"node.model": None, "models": [], "engine.trouble": "no model", "agent.default_model": ""}
 NEW = ALONE | EMPTY | {"network.encrypted": False, "network.members": []}
 REMOVED = ALONE | {"network.members": [], "network.excluded_by": "attic"}

@@ -1,17 +1,22 @@
 """Devices of `lab/engines/span_devices.py`, which end with the test."""
 
+import threading
+import time
 from collections import Counter
 from collections.abc import Callable
 from functools import cache
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from coeld.engine.parallel.kv_copies import fetcher
 from coeld.engine.parallel.rank import Rank
+from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.text.tokenizer import ModelText
 from coeld.ids import NodeId
 from coeld.store.store import Store
-from lab.engines.span_devices import A, Device
+from lab.engines.span_devices import CHAIN, GROUP, A, D, Device
 from tests.conftest import GRANITE, REAL_MODEL
 from tests.harness.chat_models import FAMILIES, derived
 
@@ -27,6 +32,12 @@ def cheap_replays(monkeypatch) -> None:
     """A tiny model's replay is cheap, even if a busy host has stalled its prefill. Tests of costly
     replays set their own limit."""
     monkeypatch.setattr("coeld.engine.core.scheduler.PAUSE_S_MAX", 60.0)
+
+
+@pytest.fixture(scope="module")
+def tiny(tiny_store):
+    """Follows the `tiny_store` of a file that has its own."""
+    return tiny_store.manifest("tiny")
 
 
 @pytest.fixture
@@ -64,7 +75,7 @@ def expected(tiny, tiny_store) -> list[int]:
 
 
 @pytest.fixture(scope="session")
-def family(request, tiny, tiny_store, tmp_path_factory) -> Callable[[str], ModelText]:
+def family(request, tiny_store, tmp_path_factory) -> Callable[[str], ModelText]:
     """Tokenizer and template by name: Granite's and SmolLM2's real ones, or an imitation."""
     real = {"granite": ("granite_store", GRANITE), "smollm2": ("real_store", REAL_MODEL)}
 
@@ -74,6 +85,38 @@ def family(request, tiny, tiny_store, tmp_path_factory) -> Callable[[str], Model
             store = request.getfixturevalue(real[name][0])
             return ModelText(store.manifest(real[name][1]), store)
         store = Store(tmp_path_factory.mktemp("family"))
-        return derived(ModelText(tiny, tiny_store), store, *FAMILIES[name])
+        return derived(ModelText(tiny_store.manifest("tiny"), tiny_store), store, *FAMILIES[name])
 
     return load
+
+
+@pytest.fixture
+def exact(device):
+    """Whether a request saw the logits of one fresh pass."""
+    alone = device(D).model
+
+    def check(request) -> bool:
+        rows = range(len(request.prompt) - 1, len(request.tokens) - 1)
+        return np.array_equal(request.sampler.logits, logits_of(alone, request.tokens[:-1], rows))
+
+    return check
+
+
+@pytest.fixture(params=[GROUP, CHAIN], ids=["group", "pipeline"])
+def route(request):
+    return request.param
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The fetches' time moves only when the test moves it."""
+    made = SimpleNamespace(now_s=time.monotonic(), monotonic=lambda: made.now_s)
+    monkeypatch.setattr(fetcher, "time", made)
+    return made
+
+
+@pytest.fixture
+def thaw():
+    event = threading.Event()
+    yield event
+    event.set()

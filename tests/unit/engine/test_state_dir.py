@@ -15,8 +15,8 @@ from lab.engines.span_devices import becomes
 from lab.engines.trusted import member, swarm
 from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import write_folder
+from tests.harness.chat_models import REWRITING, passage
 from tests.harness.engine import Engine, calibration
-from tests.unit.engine.serving.conversations.test_turns import REWRITING, passage
 
 
 @pytest.fixture(scope="module")

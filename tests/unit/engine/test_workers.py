@@ -22,8 +22,8 @@ from coeld.ui.cli import main
 from lab.engines.span_devices import becomes
 from lab.models.tiny_encoders import TEXTS, write_encoder, write_reranker
 from lab.models.tiny_vision import IMAGES, write_seeing
-from tests.golden.test_vision import FLOAT32, MARKS, add
 from tests.harness.engine import Engine
+from tests.harness.vision import FLOAT32, MARKS, add
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ from coeld.wire.status import Check
 from lab.daemons.agents import Daemon, running
 from lab.daemons.pi_sensors import PiSensors
 from tests.fakes.cpus import RK3588, imitate
-from tests.unit.host.test_sensors import FakeNvml, thermal_zone
+from tests.harness.sensor_sources import FakeNvml, thermal_zone
 
 
 def policy(cpus: range, full_mhz: int, allowed_mhz: int = 0) -> dict[str, str]:

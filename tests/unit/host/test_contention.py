@@ -7,7 +7,7 @@ import pytest
 
 from coeld.host.cpu.contention import ContentionSensor, RunnableTime, runnable_between, thread_times
 from coeld.host.sensors import Sensors, Speeds
-from tests.faults.test_swarm import poll
+from lab.waiting import until
 
 ENGINE, JOB = 5_000_001, 5_000_002
 
@@ -101,6 +101,8 @@ def test_a_real_program_on_the_engines_cpu_makes_the_device_busy(tmp_path):
     )
     try:
         with subprocess.Popen([*pinned, "cat"], stdin=subprocess.PIPE) as engine:
-            poll(lambda: sensors.sample(Speeds(threads=1), engine.pid).pace.percent <= 80, 100)
+            until(
+                lambda: sensors.sample(Speeds(threads=1), engine.pid).pace.percent <= 80, poll_s=0.2
+            )
     finally:
         os.kill(rival, 15)

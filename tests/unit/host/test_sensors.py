@@ -11,7 +11,6 @@ import time
 import tomllib
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 from msgspec import to_builtins
@@ -28,6 +27,7 @@ from coeld.host.heap import resident_bytes
 from coeld.host.memory import anonymous_bytes, read_memory
 from coeld.host.sensors import Sensors, Speeds, within
 from coeld.wire.status_host import Gpu
+from tests.harness.sensor_sources import FakeNvml, thermal_zone, tree
 from tests.harness.swarm_status import typed
 
 MEMINFO = "MemTotal:        8000000 kB\nMemFree:  100 kB\nMemAvailable:    5000000 kB\n"
@@ -60,12 +60,6 @@ LAPTOP = {
     "sys/class/power_supply/hidpp_battery_0/status": "Discharging\n",
     "sys/class/power_supply/hidpp_battery_0/capacity": "90\n",
 }
-
-
-def tree(root: Path, files: dict[str, str]) -> None:
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text)
 
 
 def sensors(root: Path, budget_mb: int = 0, least: int = 30) -> Sensors:
@@ -290,54 +284,6 @@ def test_a_low_battery_is_told_and_shown(tmp_path: Path) -> None:
 # ---- graphics ------------------------------------------------------------------------------
 
 
-class FakeNvml:
-    """Two devices, of which the second answers no question but its name."""
-
-    NVML_TEMPERATURE_GPU, NVML_CLOCK_GRAPHICS = 0, 0
-
-    class NVMLError(Exception):
-        pass
-
-    class Memory:
-        total, free = 8_000_000_000, 5_000_000_000
-
-    class Use:
-        gpu = 37
-
-    def __init__(self, driver: bool = True) -> None:
-        self.driver = driver
-
-    def nvmlInit(self) -> None:  # noqa: N802 - NVML's names
-        if not self.driver:
-            raise self.NVMLError("Driver Not Loaded")
-
-    def nvmlDeviceGetCount(self) -> int:  # noqa: N802
-        return 2
-
-    def nvmlDeviceGetHandleByIndex(self, index: int) -> int:  # noqa: N802
-        return index
-
-    def nvmlDeviceGetName(self, handle: int) -> str | bytes:  # noqa: N802
-        return "RTX 4060" if handle == 0 else b"Tesla M40"
-
-    def nvmlDeviceGetMemoryInfo(self, handle: int) -> Memory:  # noqa: N802
-        return self._first(handle, self.Memory())
-
-    def nvmlDeviceGetUtilizationRates(self, handle: int) -> Use:  # noqa: N802
-        return self._first(handle, self.Use())
-
-    def nvmlDeviceGetTemperature(self, handle: int, kind: int) -> int:  # noqa: N802
-        return self._first(handle, 55)
-
-    def nvmlDeviceGetClockInfo(self, handle: int, kind: int) -> int:  # noqa: N802
-        return self._first(handle, 2460)
-
-    def _first(self, handle: int, value: Any) -> Any:
-        if handle:
-            raise self.NVMLError("Not Supported")
-        return value
-
-
 def test_what_nvml_does_not_know_of_a_device_is_left_out(tmp_path: Path) -> None:
     first, second = GpuSensor(tmp_path, FakeNvml()).read()
     assert first == Gpu("RTX 4060", 37, 8_000_000_000, 5_000_000_000, 55, 2460)
@@ -407,17 +353,6 @@ def test_this_machine_is_sampled_also_for_whoever_asks_before_the_first_time() -
     assert 0 < fresh.memory_budget_bytes < read_memory().total_bytes
     assert 0 <= fresh.cpu_load_percent <= 100
     assert to_builtins(one.status()).keys() == {"memory", "heat", "battery", "disk", "gpus"}
-
-
-def thermal_zone(root: Path, name: str, celsius: int, passive: dict[int, str]) -> Path:
-    """`passive`: the cooling device of each passive trip point, by degrees; "" for none."""
-    zone = root / f"sys/class/thermal/thermal_zone{len([*root.glob('sys/class/thermal/*')])}"
-    tree(zone, {"type": name, "temp": f"{celsius}000"})
-    for n, (limit, device) in enumerate(passive.items()):
-        tree(zone, {f"trip_point_{n}_type": "passive", f"trip_point_{n}_temp": f"{limit}000"})
-        if device:
-            tree(zone, {f"cdev{n + 3}_trip_point": f"{n}\n", f"cdev{n + 3}/type": device})
-    return zone
 
 
 @pytest.mark.parametrize(

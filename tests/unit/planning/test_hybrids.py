@@ -16,10 +16,7 @@ from coeld.swarm.deployment.partition import layer_offsets
 from coeld.wire.layout import alone
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import HYBRIDS, write_hybrid
-
-
-def shape(name: str):
-    return parse_shape(shipped("shapes")[name], name)
+from tests.harness.shapes import shape
 
 
 @pytest.mark.parametrize(

@@ -16,10 +16,7 @@ from coeld.sizing.kv_bits import bytes_in
 from coeld.ui.cli import main
 from coeld.wire.workload import WorkloadSummary
 from lab.engines.span_devices import HIGH, LOW, A, B, Device, gathered
-from tests.unit.planning.test_plan import PI5, shape
-
-QWEN = shape("Qwen3-30B-A3B")
-COMMAND = ["plan", "--model", QWEN.name, "--devices", f"4x{PI5}"]
+from tests.harness.shapes import PI5, PLAN_QWEN, QWEN, shape
 
 
 def test_the_ranks_of_a_group_allocate_what_is_planned(tiny, tiny_store) -> None:
@@ -96,7 +93,7 @@ def test_a_device_whose_memory_is_not_known_is_judged_by_its_budget_alone() -> N
 
 
 def test_the_command_shows_memory_and_what_to_do_when_the_context_is_too_long(capsys) -> None:
-    assert main([*COMMAND, "--quant", "q4_0", "--json"]) == 0
+    assert main([*PLAN_QWEN, "--quant", "q4_0", "--json"]) == 0
     reported = json.loads(capsys.readouterr().out)
     assert (reported["quant"], reported["slices"], reported["stripes"]) == ("Q4_0", 1, 4)
     assert reported["kv_cache_tokens"] >= reported["request_tokens"] > reported["context_tokens"]
@@ -105,9 +102,9 @@ def test_the_command_shows_memory_and_what_to_do_when_the_context_is_too_long(ca
     assert reported["protected_tokens"] == reported["kv_cache_tokens"]
     assert reported["kv_cache_tokens_with_saved_inputs"] < reported["kv_cache_tokens"]
     assert {"context_tokens", "recomputed_tokens", "recompute_s"} < reported["losses"][0].keys()
-    assert main([*COMMAND, "--quant", "q4_0"]) == 0
+    assert main([*PLAN_QWEN, "--quant", "q4_0"]) == 0
     assert "with a context of 40,960 tokens" in capsys.readouterr().out
-    long = [*COMMAND, "--quant", "Q4_0", "--context-tokens", "100000", "--kv-bits", "16"]
+    long = [*PLAN_QWEN, "--quant", "Q4_0", "--context-tokens", "100000", "--kv-bits", "16"]
     assert main(long) == 3
     said = " ".join(capsys.readouterr().out.split())
     assert "KV copies" in said
@@ -132,7 +129,7 @@ def test_the_types_in_the_names_of_files_are_ordered_by_size(capsys) -> None:
     assert main(["plan", "--model", "Llama-3.2-3B", "--devices", PI5, "--quant", "ud-q4_k_xl"]) == 0
     assert "UD-Q4_K_XL" in capsys.readouterr().out
     with pytest.raises(SystemExit):
-        main([*COMMAND, "--quant", "Q4_0_M"])
+        main([*PLAN_QWEN, "--quant", "Q4_0_M"])
     assert "choose from Q8_0" in capsys.readouterr().err
 
 
@@ -141,7 +138,7 @@ def test_the_types_in_the_names_of_files_are_ordered_by_size(capsys) -> None:
     [(["--bits", "4"], "leave --bits"), (["--model", "SmolLM2-135M"], "multiples of 256")],
 )
 def test_a_type_that_cannot_be_is_refused(capsys, tmp_path, words, said) -> None:
-    assert main([*COMMAND, "--store", str(tmp_path), "--quant", "Q4_K", *words]) == 1
+    assert main([*PLAN_QWEN, "--store", str(tmp_path), "--quant", "Q4_K", *words]) == 1
     assert said in capsys.readouterr().err
 
 

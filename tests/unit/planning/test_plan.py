@@ -16,14 +16,13 @@ from coeld.planning.fleet import (
     swarm_machines,
 )
 from coeld.planning.forecast import Workload, changes, choose_width, forecast, lacking, limit
-from coeld.planning.shape import ShapeFile, find_demand, from_config, parse_shape
-from coeld.planning.toml_file import shipped
+from coeld.planning.shape import find_demand, from_config, parse_shape
 from coeld.store.store import Store
 from coeld.swarm.deployment.fleet import FleetLink
 from coeld.ui.cli import main
+from tests.harness.shapes import PI5, shape
 from tests.harness.swarm_status import typed
 
-PI5 = "raspberry-pi-5"
 SMALL = """
 name = "small"
 layers = 4
@@ -37,10 +36,6 @@ expert_width = 128
 vocab = 1000
 tied = true
 """
-
-
-def shape(name: str) -> ShapeFile:
-    return parse_shape(shipped("shapes")[name], name)
 
 
 @pytest.mark.parametrize(

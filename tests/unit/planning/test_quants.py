@@ -4,8 +4,8 @@ import gguf
 import pytest
 
 from coeld.planning import quants
-from coeld.planning.shape import ShapeFile, parse_shape
-from coeld.planning.toml_file import shipped
+from coeld.planning.shape import ShapeFile
+from tests.harness.shapes import shape
 
 PUBLISHED_MB = {  # unsloth's files, whose headers take 6 and 8 MB
     "Qwen3-30B-A3B": {
@@ -19,10 +19,6 @@ PUBLISHED_MB = {  # unsloth's files, whose headers take 6 and 8 MB
         "UD-Q4_K_M": 49301,
     },
 }  # fmt: skip
-
-
-def shape(name: str) -> ShapeFile:
-    return parse_shape(shipped("shapes")[name], name)
 
 
 def size_mb(known: ShapeFile, quant: str, file_bytes: int = 0) -> float:

@@ -13,8 +13,7 @@ from coeld.sizing.context import PAGE_TOKENS
 from coeld.sizing.kv_bits import MEASURED, REPORTED, bytes_in, family_kv_bits
 from coeld.store.shape import Attention
 from coeld.ui.cli import main
-from tests.unit.planning.test_memory import COMMAND
-from tests.unit.planning.test_plan import shape
+from tests.harness.shapes import PLAN_QWEN, shape
 
 
 def test_only_listed_families_get_8_bits() -> None:
@@ -38,7 +37,7 @@ def test_sizes_are_those_of_a_page(dim: int) -> None:
 
 
 def test_four_pis_protect_the_whole_context_of_qwen3_30b(capsys) -> None:
-    assert main([*COMMAND, "--quant", "Q4_K_M", "--json"]) == 0
+    assert main([*PLAN_QWEN, "--quant", "Q4_K_M", "--json"]) == 0
     plan = json.loads(capsys.readouterr().out)
     assert plan["kv_cache_bits"] == 8
     assert (plan["protected_tokens"], plan["request_tokens"]) == (78_208, 40_960)

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any
 
@@ -16,33 +15,8 @@ from coeld.agent.api.openai.responses import Responses
 from coeld.agent.api.openai.responses_store import Conversations
 from coeld.agent.api.server import body_budget
 from coeld.errors import BadRequest, ContextTooLong, EngineGone
-from coeld.wire.defaults import Defaults
-from coeld.wire.demand import Installed, Release
 from coeld.wire.requests import Admitted, AnswerEvent, Logprob, PromptProgress, TextDelta
-
-MESSAGES = [{"role": "user", "content": "hi"}]
-
-
-class Models:
-    """Says what it was given, and raises what is an error."""
-
-    def __init__(self, *says: AnswerEvent | Exception) -> None:
-        self._says = says
-
-    async def find_chat(self, name: str) -> Installed:
-        return Installed(name, Release(1, "5e" * 32))
-
-    def defaults(self, *_: Any) -> Defaults:
-        return Defaults()
-
-    def aliases(self) -> dict[str, str]:
-        return {}
-
-    async def generate(self, *_: Any) -> AsyncIterator[AnswerEvent]:
-        for one in self._says:
-            if isinstance(one, Exception):
-                raise one
-            yield one
+from tests.harness.api_answers import MESSAGES, Models
 
 
 def stream(kind: Any, *says: AnswerEvent | Exception) -> tuple[int, list[bytes]]:

@@ -19,8 +19,8 @@ from pydantic import TypeAdapter
 
 from coeld.errors import BadRequest, EngineGone
 from coeld.wire.requests import Admitted, Arguments, CallBegun, Done, Logprob, Reasoning, TextDelta
+from tests.harness.api_answers import COUNTS
 from tests.harness.protocols import BODIES, EXCHANGES, exchange_of, random_conversation
-from tests.unit.agent.api.openai.test_responses import COUNTS
 
 SCHEMA = {"type": "object"}
 HELLO = [{"role": "user", "content": "Hello"}]

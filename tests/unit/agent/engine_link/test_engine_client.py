@@ -3,7 +3,6 @@
 import asyncio
 import os
 import signal
-import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -23,13 +22,10 @@ from coeld.wire.ipc.events import OpenFailed, Pausing, Pong
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.options import ENGINE_COMMAND
 from coeld.wire.requests import GenerationRequest, TextDelta
-from tests.fakes.run_agent import FAKE_ENGINE
 from tests.harness.engine import calibration
-from tests.unit.agent.engine_link.test_engine_process import OPTIONS
+from tests.harness.engine_options import FAKE, HELLO, OPTIONS
 
-HELLO = GenerationRequest(prompt="hello", max_tokens=9)
 LONG = GenerationRequest(prompt="the", max_tokens=200, temperature=0)
-FAKE = (sys.executable, str(FAKE_ENGINE))
 
 
 class Linked:

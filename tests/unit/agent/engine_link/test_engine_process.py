@@ -18,28 +18,13 @@ from coeld.ids import NodeId
 from coeld.wire.ipc.events import Pong
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.records import MeasuredLink
+from tests.harness.engine_options import OPTIONS
 
 PREAMBLE = """
 import signal, socket, sys, time
 sock = socket.socket(fileno=int(sys.argv[1]))
 """
 PONG = b'{"ev":"pong"}\n'
-
-
-OPTIONS = EngineOptions(
-    store_dir="/nonexistent",
-    node=NodeId("a" * 16),
-    swarm="s",
-    host="127.0.0.1",
-    port=0,
-    threads=1,
-    context_tokens=64,
-    requests_max=1,
-    call_deadline_ms=100,
-    kl_budget=0.0,
-    patience_s=1.5,
-    calibration="/nonexistent",
-)
 
 
 def command(code: str) -> tuple[str, ...]:

@@ -12,7 +12,7 @@ from coeld.errors import BadRequest
 from coeld.host.tcp import Address
 from coeld.trust.invitation import Invitation
 from lab.daemons.driver import free_ports
-from tests.unit.trust.test_invitation import KEY, inviting, wrong
+from tests.harness.invitations import KEY, inviting, wrong
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ from coeld.agent.api.monitoring.metrics import histograms
 from coeld.agent.queueing.request_progress import EmbeddingProgress, RequestProgress
 from coeld.errors import BadRequest, EngineGone
 from coeld.wire.requests import Admitted, DecodeProgress, Embedded, PromptProgress, TextDelta
-from tests.unit.agent.api.openai.test_openai_answer import DONE
+from tests.harness.api_answers import DONE
 
 
 def test_a_long_request_is_followed_through_its_states(caplog: pytest.LogCaptureFixture) -> None:
@@ -46,7 +46,7 @@ def test_a_long_request_is_followed_through_its_states(caplog: pytest.LogCapture
     assert caplog.messages == [
         "tiny: reading the prompt, 1,500 of 9,900 tokens, about 3 min 20 s left",
         "tiny: answered in 3 min 22 s: 9,900 prompt tokens (900 cached) at 45.0 tok/s, "
-        "5 generated at 2.0 tok/s (stop)",
+        "3 generated at 8.0 tok/s (stop)",
     ]
 
 

@@ -1,7 +1,6 @@
 """Requests wait for a version switch at the node's gate: a real node and queue, a fake engine."""
 
 import asyncio
-import dataclasses
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager
 from random import Random
@@ -18,15 +17,14 @@ from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.agent.shared_state.replica import Replica
 from coeld.errors import NotCovered, Updating
 from coeld.settings.config import Config
+from coeld.sizing.facts import Resources
 from coeld.store.store import Store
 from coeld.swarm import events
-from coeld.swarm.node import Node
+from coeld.swarm.node import Node, NodeConfig
 from coeld.wire.ipc.events import Pong
 from coeld.wire.requests import Done, GenerationRequest
 from coeld.wire.rollout import RolloutProgress
-from tests.unit.agent.engine_link.test_engine_client import FAKE, HELLO
-from tests.unit.agent.engine_link.test_engine_process import OPTIONS
-from tests.unit.swarm.test_node import BIG, CONFIG, ME
+from tests.harness.engine_options import FAKE, HELLO, OPTIONS
 
 
 class Device:
@@ -37,7 +35,8 @@ class Device:
         self.inbox: asyncio.Queue[events.Event] = asyncio.Queue()
         self.stepped = asyncio.Event()
         emit = self.inbox.put_nowait
-        self.node = Node(ME, 1, dataclasses.replace(CONFIG, drain_ms=drain_ms), Random(1))
+        config = NodeConfig(name="me", host="me.local", mqtt_port=1883, drain_ms=drain_ms)
+        self.node = Node(OPTIONS.node, 1, config, Random(1))
         self.engine = EngineClient(replace(OPTIONS, store_dir=str(store.root)), emit, FAKE)
         self.client = self.engine.slots[0]
         transfers = SimpleNamespace(syncs=[SimpleNamespace(fetching=False, open_error="")])
@@ -47,7 +46,7 @@ class Device:
             self.node, Config().engine, self.engine.health, lambda _: None, lambda _: None
         )
         self.queue = RequestQueue(self.models, *parts, forwarder, 60, emit, lambda: False)
-        emit(events.ResourcesSampled(dataclasses.replace(BIG, memory_budget_bytes=10**9)))
+        emit(events.ResourcesSampled(Resources(10**9, 20_000, 5, 4000)))
 
     async def drive(self) -> None:
         loop = asyncio.get_running_loop()

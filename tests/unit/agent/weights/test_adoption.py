@@ -20,7 +20,7 @@ from coeld.wire.demand import REPLACES_MAX, Installed, Release, replaced_by_upda
 from lab.models.importing import linked
 from lab.models.tiny_encoders import write_encoder
 from tests.fakes.fake_model import install
-from tests.unit.agent.weights.test_weights import Device
+from tests.harness.weight_sync import Device
 
 
 @pytest.fixture

@@ -2,41 +2,25 @@
 
 import asyncio
 import json
-import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 
 import psutil
 import pytest
 
 from coeld.agent.api.server import sockets as api_serve
-from coeld.agent.api.server.sockets import serve
 from coeld.agent.support import http_client
 from coeld.agent.support.http_client import HttpPeer
 from coeld.agent.weights import exchange
-from coeld.agent.weights.exchange import BlobServer, fetch, fetch_manifest
+from coeld.agent.weights.exchange import fetch, fetch_manifest
 from coeld.agent.weights.rate import Rate
 from coeld.errors import FetchFailed
-from coeld.store.checksums import file_sha256
 from coeld.store.manifest import Manifest, parse_manifest
-from coeld.store.shape import BlobRef
 from coeld.store.store import Store
 from tests.fakes.bus import eventually
+from tests.harness.weight_sync import complete, holding, right
 
 NO_LIMIT = Rate(0)
-
-
-@asynccontextmanager
-async def holding(store: Store) -> AsyncIterator[tuple[HttpPeer, BlobServer]]:
-    """A real server on loopback."""
-    server = BlobServer(store, Rate(0))
-    with socket.create_server(("127.0.0.1", 0)) as sock:
-        task = asyncio.create_task(serve(server.app, [sock]), name="holder")
-        try:
-            yield HttpPeer(*sock.getsockname()), server
-        finally:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
 
 
 @asynccontextmanager
@@ -60,11 +44,6 @@ async def misbehaving(
         server.close()
 
 
-@pytest.fixture(autouse=True)
-def short_pauses(monkeypatch) -> None:
-    monkeypatch.setattr(exchange, "PAUSE_S", 0.001)
-
-
 @pytest.fixture
 def impatient(monkeypatch) -> None:
     """Only for holders that stall: on a busy machine, a good one may pause as long."""
@@ -74,14 +53,6 @@ def impatient(monkeypatch) -> None:
 @pytest.fixture
 def empty(tmp_path) -> Store:
     return Store(tmp_path / "empty")
-
-
-def right(store: Store, refs: Iterable[BlobRef]) -> bool:
-    return all(file_sha256(store.blob_path(ref)) == ref.sha256 for ref in refs)
-
-
-def complete(store: Store, model: Manifest) -> bool:
-    return right(store, model.blobs()) and not list(store.partial.glob("*.part"))
 
 
 def test_a_whole_model_comes_from_two_holders(tiny_store, tiny, empty) -> None:

@@ -12,8 +12,7 @@ from coeld.swarm.events import DraftHeadFound
 from coeld.swarm.update.disk import Wanted
 from coeld.ui.cli import main
 from lab.models.tiny_hybrids import write_hybrid
-from tests.unit.agent.weights.test_blobs import holding
-from tests.unit.agent.weights.test_weights import Device, impatient  # noqa: F401
+from tests.harness.weight_sync import Device, holding
 
 
 @pytest.mark.parametrize("where", ["here", "on another device"])

@@ -3,8 +3,7 @@
 import asyncio
 
 from lab.models.importing import linked
-from tests.unit.agent.weights.test_blobs import holding
-from tests.unit.agent.weights.test_weights import LOTS, Device
+from tests.harness.weight_sync import LOTS, Device, holding
 
 
 def test_a_new_share_brings_back_the_trunk_that_its_load_reads(tmp_path, tiny_store, tiny) -> None:

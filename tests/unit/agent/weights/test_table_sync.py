@@ -12,8 +12,7 @@ from coeld.swarm.update.table_parts import TableCopies
 from coeld.wire.records import TableHolding
 from lab.models.importing import linked
 from tests.harness.ngram_tables import tiny_qwen4
-from tests.unit.agent.weights.test_blobs import holding
-from tests.unit.agent.weights.test_weights import Device, with_trunk
+from tests.harness.weight_sync import Device, holding, with_trunk
 
 
 @pytest.fixture(scope="module")
@@ -23,7 +22,6 @@ def model(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch) -> None:
-    monkeypatch.setattr(sync, "POLL_S", 0.01)
     monkeypatch.setattr(sync, "COLLECT_S", 0.01)
 
 

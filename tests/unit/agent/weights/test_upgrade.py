@@ -9,23 +9,20 @@ from pathlib import Path
 import pytest
 
 from coeld.agent.support.http_client import HttpPeer
-from coeld.agent.weights import exchange, sync
+from coeld.agent.weights import sync
 from coeld.ids import Lot
 from coeld.store.store import Store
 from coeld.swarm.events import ReleaseFound
 from coeld.swarm.update.disk import Wanted
 from coeld.wire.records import Release
 from coeld.wire.rollout import RolloutProgress
-from tests.unit.agent.weights.test_blobs import holding
-from tests.unit.agent.weights.test_weights import Device
+from tests.harness.weight_sync import Device, holding
 
 LOTS = {Lot(1, 2), Lot(2, 0)}
 
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch) -> None:
-    monkeypatch.setattr(exchange, "PAUSE_S", 0.001)
-    monkeypatch.setattr(sync, "POLL_S", 0.02)
     monkeypatch.setattr(sync, "RETRY_S", 0.02)
 
 

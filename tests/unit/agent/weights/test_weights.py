@@ -2,77 +2,23 @@
 
 import asyncio
 import threading
-from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
 from coeld.agent.engine_link.model_client import ModelClient
-from coeld.agent.support.http_client import HttpPeer
 from coeld.agent.support.tasks import run_until
 from coeld.agent.weights import exchange, sync
 from coeld.agent.weights.rate import Rate
-from coeld.agent.weights.sync import ModelSync
 from coeld.errors import DiskFull, FetchFailed
 from coeld.ids import Lot
-from coeld.sizing.facts import ModelDemand
 from coeld.store import store as store_module
-from coeld.store.store import Store, free_bytes
-from coeld.swarm.events import Event, LoadFailed
+from coeld.store.store import Store
+from coeld.swarm.events import LoadFailed
 from coeld.swarm.update.disk import Wanted
 from coeld.wire.ipc import commands, events
-from coeld.wire.records import Release
 from tests.fakes.bus import eventually
-from tests.unit.agent.weights.test_blobs import complete, holding
-
-LOTS = (Lot(0, 0), Lot(2, 1))
-
-
-@pytest.fixture(autouse=True)
-def impatient(monkeypatch) -> None:
-    monkeypatch.setattr(exchange, "PAUSE_S", 0.001)
-    monkeypatch.setattr(sync, "POLL_S", 0.02)
-
-
-class Device:
-    """A ModelSync over a store of its own, with what it tells engine and node."""
-
-    def __init__(
-        self, root: Path, wanted: str = "tiny", copies: bool = False, disk_bytes: int = 0
-    ) -> None:
-        """Unless it `copies`, the disk has its reserve free, but not twice."""
-        self.store = Store(root, 0 if copies else free_bytes(root) * 3 // 4)
-        self.holders: list[tuple[Release, HttpPeer]] = []
-        self.releases: list[tuple[Release, HttpPeer]] = []
-        self.loaded: list[tuple[Lot, ...]] = []
-        self.events: list[Event] = []
-        self.open: ModelDemand | None = None
-        self.swarm = Wanted(frozenset(), (), {})
-        self.weights = ModelSync(
-            self.store,
-            wanted,
-            Rate(0),
-            disk_bytes,
-            lambda _name: self.holders,
-            lambda _name: self.releases,
-            lambda: self.swarm,
-            lambda lots, _form: self.loaded.append(tuple(lots)),
-            self.events.append,
-        )
-
-    def missing_blobs(self) -> int:
-        self.weights._count_missing()
-        return self.weights.status().missing_blobs
-
-    async def until(self, check: Callable[[], object]) -> None:
-        """Run it until something is so."""
-        task = asyncio.create_task(self.weights.run(lambda: self.open), name="weights")
-        async with asyncio.timeout(20):
-            while not check():  # noqa: ASYNC110  # the things that change are not ours to signal
-                await asyncio.sleep(0.005)
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+from tests.harness.weight_sync import LOTS, Device, complete, holding, with_trunk
 
 
 def test_a_device_without_a_model_takes_the_swarms(tmp_path, tiny_store, tiny) -> None:
@@ -130,15 +76,6 @@ def test_a_device_that_is_to_serve_another_model_takes_none(tmp_path, tiny_store
 
     asyncio.run(main())
     assert device.store.names() == []
-
-
-def with_trunk(device: Device, store: Store, model) -> None:
-    """As after the model was found."""
-    with device.store.lock():
-        for ref in model.trunk_blobs() + model.text_blobs():
-            device.store.put(store.blob_path(ref).read_bytes())
-        device.store.save(model)
-    device.open = model.demand()
 
 
 def test_lots_that_were_won_are_fetched_before_they_are_loaded(tmp_path, tiny_store, tiny) -> None:

@@ -15,6 +15,7 @@ from coeld.engine.parallel.pipeline import Pipeline
 from coeld.engine.serving.bench.measure import TokenCollector, finish, logits_of
 from coeld.sizing.facts import CHUNK_TOKENS
 from lab.engines.span_devices import CHAIN, PROMPT, A, B, C, D, gathered, random_tokens, routed
+from tests.harness.logits import Recording
 
 
 @pytest.fixture
@@ -96,16 +97,6 @@ def test_a_cancelled_prompt_stays_cached_as_far_as_it_was_computed(device) -> No
     asked.finish()
     retry = asked.ask(1, [7] * 500, cache_prompt=True, progress=reports.append)
     assert retry.stats.reused == reports[0].cached_tokens == abandoned.computed == CHUNK_TOKENS
-
-
-class Recording(Sampler):
-    def __init__(self) -> None:
-        super().__init__(top_logprobs=0)
-        self.logits = []
-
-    def choose(self, logits):
-        self.logits.append(logits.copy())
-        return super().choose(logits)
 
 
 @pytest.mark.parametrize("seed", range(6))

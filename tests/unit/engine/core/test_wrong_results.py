@@ -14,7 +14,7 @@ from coeld.errors import NanOnOneDevice, WrongResult
 from coeld.wire.health import Condition
 from lab.engines.layouts import Span
 from lab.engines.span_devices import LAYERS, LOTS, A, B, C, D, gathered, random_tokens, routed
-from tests.unit.engine.parallel.kv_copies.test_copier import rested
+from tests.harness.cached_turns import rested
 
 
 def corrupt(device, method: str, change, times: float = np.inf) -> None:

@@ -9,22 +9,12 @@ from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.wire.routes import RouteTable
 from lab.engines.layouts import Span, layout_of
-from lab.engines.span_devices import (
-    CHAIN,
-    LOTS,
-    A,
-    B,
-    C,
-    D,
-    becomes,
-    gathered,
-    routed,
-)
+from lab.engines.span_devices import CHAIN, LOTS, A, B, C, D, becomes, gathered, routed
 from lab.models.importing import import_file, linked
 from lab.models.tiny_encoders import write_encoder
 from lab.models.tiny_hybrids import write_hybrid
+from tests.harness.chat_models import REWRITING, passage
 from tests.harness.engine import NODE, Engine
-from tests.unit.engine.serving.conversations.test_turns import REWRITING, passage
 
 LONG = [7] * 900
 LAYOUTS = {"pipeline": CHAIN, "group": (), "remote group": (Span(A, 0, 1), Span((B, C), 1, 3))}

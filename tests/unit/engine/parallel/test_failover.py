@@ -14,6 +14,7 @@ from lab.engines.span_devices import (
     LAYERS,
     LOTS,
     LOW,
+    ROUTES,
     TOKENS,
     A,
     B,
@@ -26,12 +27,6 @@ from lab.engines.span_devices import (
     routed,
     table,
 )
-
-ROUTES = {
-    "group": [Span((A, B, C), 0, LAYERS)],
-    "pipeline": CHAIN,
-    "group led by another device": [Span(A, 0, 1), Span((B, C), 1, LAYERS)],
-}
 
 
 def half_way(asked):

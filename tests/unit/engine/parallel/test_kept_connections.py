@@ -3,8 +3,7 @@
 import pytest
 
 from coeld.wire.routes import ChosenPath
-from lab.engines.span_devices import LOTS, A, B, C, routed
-from tests.unit.engine.parallel.test_failover import ROUTES
+from lab.engines.span_devices import LOTS, ROUTES, A, B, C, routed
 
 CHANGES = {
     "its connections were closed": lambda _asked, other: other.server._hang_up(5),

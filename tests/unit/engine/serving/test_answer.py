@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.engine.serving import answer
-from coeld.wire.requests import GenerationRequest, Message, Reasoning, TextDelta
+from coeld.wire.requests import Reasoning, TextDelta
 from tests.harness.chat_models import scripted
+from tests.harness.chat_requests import ASK
 
-ASK = GenerationRequest(messages=(Message(role="user", content="hi"),))
 OUTPUT = "<think>Count them first.</think>one two three"
 
 

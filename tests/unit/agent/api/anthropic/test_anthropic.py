@@ -1,25 +1,16 @@
 """Requests of Anthropic's Messages API, as the engine receives them."""
 
-import json
 from typing import Any
 
 import pytest
 
-from coeld.agent.api.anthropic.answer import Messages
 from coeld.errors import BadRequest
 from coeld.wire.images import OMITTED
 from coeld.wire.requests import Call, GenerationRequest, Message, Reasoning
+from tests.harness.anthropic_messages import HELLO, begun
 
-HELLO = {"role": "user", "content": "Hello"}
-REQUEST = {"model": "tiny", "max_tokens": 9, "messages": [HELLO]}
 TOOLS = [{"name": name, "input_schema": {"type": "object"}} for name in "fg"]
 IMAGE = {"type": "image", "source": {"type": "base64", "data": ""}}
-
-
-def begun(**fields: Any) -> Messages:
-    exchange = Messages(json.dumps(REQUEST | fields).encode())
-    exchange.begin("1", 0.0, "tiny")
-    return exchange
 
 
 def ask(**fields: Any) -> GenerationRequest:

@@ -9,7 +9,7 @@ from coeld.agent.api.llamacpp.answer import NativeCompletion
 from coeld.agent.api.llamacpp.request import parse_completion, parse_infill
 from coeld.errors import BadRequest, EngineGone
 from coeld.wire.requests import Admitted, GenerationRequest, Logprob, SourceFile, TextDelta
-from tests.unit.agent.api.ollama.test_ollama import DONE
+from tests.harness.api_answers import DONE
 
 CHAIN = [
     "penalties",

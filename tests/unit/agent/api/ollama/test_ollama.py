@@ -14,25 +14,13 @@ from coeld.wire.requests import (
     AnswerEvent,
     Arguments,
     CallBegun,
-    Done,
     Logprob,
     Message,
     Reasoning,
     TextDelta,
 )
+from tests.harness.api_answers import DONE
 
-DONE = Done(
-    finish_reason="stop",
-    prompt_tokens=12,
-    cached_tokens=0,
-    completion_tokens=3,
-    prefill_s=0.5,
-    decode_s=0.25,
-    decode_split={},
-    stalls=[],
-    wire={},
-    requantized={},
-)
 CHAT = {
     "model": "tiny:latest",
     "stream": True,

@@ -18,18 +18,8 @@ from coeld.wire.requests import (
     Reasoning,
     TextDelta,
 )
+from tests.harness.api_answers import COUNTS
 
-COUNTS: dict[str, Any] = {
-    "prompt_tokens": 12,
-    "cached_tokens": 4,
-    "completion_tokens": 3,
-    "prefill_s": 0.5,
-    "decode_s": 0.25,
-    "decode_split": {},
-    "stalls": [],
-    "wire": {},
-    "requantized": {},
-}
 DONE = Done(finish_reason="stop", **COUNTS)
 HELLO = {"type": "message", "role": "user", "content": [{"type": "input_text", "text": "Hello"}]}
 

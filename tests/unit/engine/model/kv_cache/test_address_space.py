@@ -13,7 +13,8 @@ from coeld.engine.model.kv_cache.checkpoints import cache_for
 from coeld.errors import CacheFull
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.sizing.facts import buffer_bytes
-from tests.unit.engine.model.kv_cache.test_page_format import MODELS, ROOT, manifest_of
+from lab.daemons.driver import ROOT
+from tests.harness.kv_pages import MODELS, manifest_of
 
 PAGES = 30
 

@@ -2,89 +2,26 @@
 
 from random import Random
 
-import numpy as np
 import pytest
 
 from coeld.engine.model.batch import Batch, Opening, Segment, Usage
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.engine.parallel.rank import Rank
-from coeld.engine.serving.bench.measure import logits_of
 from coeld.errors import FrameError
-from coeld.store.store import Store
-from lab.engines.span_devices import (
-    CHAIN,
-    A,
-    B,
-    C,
-    D,
-    becomes,
-    gathered,
-    random_route,
-    random_tokens,
-    released,
-    routed,
+from lab.engines.span_devices import A, becomes, random_tokens, released
+from tests.harness.cached_turns import (
+    begin,
+    check_random_moves_and_evictions,
+    check_rejected_drafts,
+    turn,
 )
-from lab.models.importing import import_file
-from lab.models.tiny_hybrids import write_hybrid
-from tests.unit.engine.core.test_scheduler import Recording
-from tests.unit.engine.model.kv_cache.test_kv_cache import pages_below
+from tests.harness.kv_pages import all_counted, pages_below
+from tests.harness.seeds import seeds
+from tests.harness.tiny_stores import store_fixture
 
 SYSTEM = random_tokens(Random(0), 3 * PAGE_TOKENS + 9)
 SLOW = pytest.mark.slow
-
-
-@pytest.fixture(
-    scope="module",
-    params=["qwen3_5_moe", *(pytest.param(name, marks=SLOW) for name in ("lfm2_moe", "qwen4_moe"))],
-)
-def tiny_store(request, tmp_path_factory) -> Store:
-    root = tmp_path_factory.mktemp("recurrent")
-    import_file(store := Store(root / "store"), write_hybrid(root / "m", request.param), "tiny")
-    return store
-
-
-@pytest.fixture(scope="module")
-def tiny(tiny_store):
-    return tiny_store.manifest("tiny")
-
-
-@pytest.fixture(params=["alone", "pipeline", "group"])
-def swarm(request, device):
-    devices = [device(node) for node in (A, B, C)[: 1 if request.param == "alone" else 3]]
-    return (
-        gathered(devices)
-        if request.param == "group"
-        else routed(devices, CHAIN * (len(devices) > 1))
-    )
-
-
-@pytest.fixture
-def exact(device):
-    """Whether a request saw the logits of one fresh pass."""
-    alone = device(D).model
-
-    def check(request) -> bool:
-        rows = range(len(request.prompt) - 1, len(request.tokens) - 1)
-        return np.array_equal(request.sampler.logits, logits_of(alone, request.tokens[:-1], rows))
-
-    return check
-
-
-def begin(asked, prompt, tokens: int = 6, shared: bool = True):
-    return asked.submit(tokens, prompt, cache_prompt=shared, sampler=Recording())
-
-
-def turn(asked, prompt, tokens: int = 6):
-    request = begin(asked, prompt, tokens)
-    asked.finish()
-    return request
-
-
-def all_counted(kv) -> bool:
-    pages = [page for root in kv._roots.values() for page in pages_below(root)]
-    copies = [copy for prefix in kv.copies._prefixes.values() for copy in prefix.copies]
-    is_held = kv.has_state and kv._holders
-    return kv.bytes == sum(each.bytes for each in pages + copies) and not is_held
+tiny_store = store_fixture("qwen3_5_moe", "lfm2_moe", "qwen4_moe")
 
 
 def test_each_turn_computes_only_what_is_new(swarm, exact) -> None:
@@ -136,22 +73,7 @@ def test_a_long_answer_leaves_few_checkpoints(device, tiny) -> None:
 
 
 def test_rejected_drafts_leave_no_trace_in_the_state(swarm, exact) -> None:
-    right = turn(swarm[0], SYSTEM[:50], 90).tokens
-    swarm[0].scheduler.speculate, rng = True, Random(1)
-
-    def draft(request, _cost: float) -> list[int]:
-        return right[len(request.tokens) : -1][: rng.randrange(6)] + [1] * rng.randrange(3)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("coeld.engine.core.request.Request.draft", draft)
-        assert released(*swarm)
-        swarm[0].model.kv.flush()  # the others follow its epoch
-        request = turn(swarm[0], SYSTEM[:50], 90)
-    assert 0 < request.stats.accepted_tokens < request.stats.drafted_tokens
-    assert exact(request)
-    following = turn(swarm[0], [*request.tokens, 5])
-    assert following.stats.reused >= len(request.tokens) - 1
-    assert exact(following)
+    check_rejected_drafts(swarm, exact, SYSTEM[:50])
 
 
 @SLOW
@@ -182,32 +104,6 @@ def test_a_segment_before_the_state_is_refused(device, tiny) -> None:
         rank.forward(Batch([Segment(1, 1, [6], 1)]), None, Usage())
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=SLOW) for n in range(1, 8))])
+@pytest.mark.parametrize("seed", seeds(range(8), 1))
 def test_whatever_happens_the_logits_are_those_of_one_device(device, exact, seed) -> None:
-    rng, devices = Random(seed), [device(node) for node in (A, B, C)]
-    said = [[*SYSTEM[: rng.randrange(200)], *random_tokens(rng, 9)] for _ in range(3)]
-
-    def happen() -> None:
-        if rng.random() < 0.5:
-            gathered(devices[: rng.randint(2, 3)])
-        else:
-            routed(devices, random_route(rng))
-        kv = rng.choice(devices).model.kv
-        kv.trim(kv.limit_bytes - int(kv.bytes * rng.choice((0, 0.5, 0.8, 1, 1))))
-
-    for step in range(8):
-        happen()
-        asked = rng.choice(devices[:2])
-        asked.scheduler.speculate = rng.random() < 0.5
-        talks = (talk[: rng.choice((400, rng.randint(1, len(talk))))] for talk in said)
-        prompts = [[*talk, *random_tokens(rng, rng.choice((1, 5, 70)))] for talk in talks]
-        requests = [begin(asked, each, rng.randint(1, 70)) for each in prompts]
-        for _ in range(rng.randrange(30)):
-            asked.scheduler.turn()
-        happen()
-        asked.scheduler._close(abort=True)
-        asked.finish()
-        assert all(map(exact, requests)), f"{seed=} {step=}"
-        said = [request.tokens for request in requests]
-    assert released(*devices)
-    assert all(all_counted(each.model.kv) for each in devices)
+    check_random_moves_and_evictions(device, exact, SYSTEM, seed)

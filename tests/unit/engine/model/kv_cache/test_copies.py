@@ -14,7 +14,7 @@ from coeld.engine.model.kv_cache.page_format import OS_PAGE
 from coeld.engine.parallel.kv_copies.copy_session import CopyService
 from coeld.engine.parallel.transport import frames
 from coeld.errors import FrameError
-from tests.unit.engine.model.kv_cache.test_kv_cache import share_of, write
+from tests.harness.kv_pages import share_of, write
 
 
 @pytest.fixture

@@ -12,29 +12,11 @@ from coeld.engine.model.kv_cache.disk_cache import DiskCache
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.wire.health import DISK_STALL_S
 from lab.daemons.driver import ROOT
-from lab.engines.span_devices import A, B, becomes, random_tokens, released, routed
-from tests.unit.engine.model.kv_cache.test_checkpoints import begin, turn
-from tests.unit.engine.parallel.kv_copies import test_copier, test_fetcher
+from lab.engines.span_devices import A, B, becomes, random_tokens, routed
+from tests.harness.cached_turns import begin, finishes, turn
 
 FULL = 4 * PAGE_TOKENS
 PROMPT, OTHER, THIRD = (random_tokens(Random(seed), FULL + 20) for seed in range(3))
-exact, clock, thaw = test_copier.exact, test_fetcher.clock, test_fetcher.thaw
-
-
-@pytest.fixture
-def restart(device, tmp_path):
-    """Stop the device with this id, if it runs, and start it with the same folder."""
-    running = {}
-
-    def start(node=A, identity: str = "model", bytes_max: int = 10**9):
-        if node in running:
-            assert released(running[node])
-            running[node].close()
-        running[node] = made = device(node)
-        made.model.kv.disk = DiskCache(made.model.kv, tmp_path / node, bytes_max, identity)
-        return made
-
-    return start
 
 
 def files(tmp_path: Path) -> list[Path]:
@@ -135,10 +117,10 @@ def test_a_hung_disk_holds_up_no_token_flush_or_close(restart, exact, clock, tha
     assert becomes(reading.is_set)
     assert waiting.sequence is None
     clock.now_s += DISK_STALL_S + 1
-    assert test_fetcher.finishes(asked)
+    assert finishes(asked)
     asked.model.kv.trim(1 << 62)
     again = begin(asked, PROMPT)
-    assert test_fetcher.finishes(asked), "the disk is not tried again"
+    assert finishes(asked), "the disk is not tried again"
     assert all(map(exact, (waiting, running, again)))
     asked.model.kv.flush()
     asked.model.kv.disk.close(0)

@@ -7,11 +7,9 @@ import pytest
 from coeld.engine.core.request import Request
 from coeld.engine.model.kv_cache import page_format
 from coeld.errors import Overloaded
-from coeld.store.store import Store
 from lab.engines.span_devices import A, B, D, gathered, random_tokens, released
-from lab.models.importing import import_file
-from lab.models.tiny_gguf import write_tiny_llama
-from tests.unit.engine.model.kv_cache.test_page_format import use_os_page
+from tests.harness.kv_pages import use_os_page
+from tests.harness.tiny_stores import store_fixture
 
 PROMPT, PAGES = random_tokens(Random(0), 420), 7
 
@@ -29,18 +27,7 @@ class Outcome:
         self.error = error
 
 
-@pytest.fixture(scope="module")
-def tiny_store(tmp_path_factory) -> Store:
-    """The model's shards are large enough to take separate OS pages of 16 KB."""
-    root = tmp_path_factory.mktemp("wide")
-    source = write_tiny_llama(root / "tiny.gguf", layers=3, hidden=128, kv_heads=4, width=1024)
-    import_file(store := Store(root / "store"), source, "tiny")
-    return store
-
-
-@pytest.fixture(scope="module")
-def tiny(tiny_store):
-    return tiny_store.manifest("tiny")
+tiny_store = store_fixture("wide")
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 import gc
 from random import Random
 
-import numpy as np
 import pytest
 
 from coeld.engine.model.batch import PRIVATE
@@ -12,35 +11,13 @@ from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.model.kv_cache.page_format import OS_PAGE
 from coeld.errors import CacheFull
 from coeld.host.heap import give_memory_back, resident_bytes
+from tests.harness.kv_pages import pages_below, share_of, slots, write
 from tests.harness.seeds import seeds
-
-
-def share_of(kv: KVCache, manifest, layers=slice(None)):
-    shards = np.zeros((manifest.shape.layers, manifest.shards), np.bool_)
-    shards[layers] = True
-    return kv.formats[16].share(shards)
-
-
-def slots(page):
-    return page.memory[page.format.for_kernels[1] // OS_PAGE].view(np.int64)
-
-
-def write(kv: KVCache, table, keys: list[int], position: int) -> None:
-    """What the kernels do."""
-    kv.extend(table, position, keys[position:])
-    for at in range(position, len(keys)):
-        page, offset = table.pages[at // PAGE_TOKENS], at % PAGE_TOKENS
-        slots(page)[offset] = hash(tuple(keys[: at + 1]))
-        np.maximum(page.filled[:, :-1], offset + 1, out=page.filled[:, :-1])
 
 
 def holds(table, keys: list[int]) -> bool:
     found = [slots(table.pages[at // PAGE_TOKENS])[at % PAGE_TOKENS] for at in range(table.length)]
     return found == [hash(tuple(keys[: at + 1])) for at in range(table.length)]
-
-
-def pages_below(page) -> list:
-    return [each for child in page.children for each in (child, *pages_below(child))]
 
 
 @pytest.mark.parametrize("seed", seeds(range(30), quick=8))

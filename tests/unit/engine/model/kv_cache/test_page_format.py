@@ -3,52 +3,19 @@
 import subprocess
 import sys
 from itertools import pairwise
-from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from coeld.engine.model.kv_cache import kv_cache, page_format
 from coeld.engine.model.kv_cache.checkpoints import cache_for
 from coeld.engine.model.kv_cache.page import Page
 from coeld.engine.model.kv_cache.page_format import PageFormat, Share, page_mask
 from coeld.sizing.context import PAGE_TOKENS, cache_share
 from coeld.sizing.shares import borders, shard_carriers
-from tests.unit.planning.test_plan import shape
+from lab.daemons.driver import ROOT
+from tests.harness.kv_pages import MODELS, manifest_of, use_os_page
 
-ROOT = Path(__file__).parents[5]
-MODELS = "Qwen3-30B-A3B", "gpt-oss-20b", "Granite-3-1B-A400M", "Gemma-4-26B-A4B", "Qwen3.6-35B-A3B"
 KEYS = list(range(PAGE_TOKENS))
-
-
-def use_os_page(monkeypatch, size: int) -> None:
-    for module in (page_format, kv_cache):
-        monkeypatch.setattr(module, "OS_PAGE", size)
-    monkeypatch.setattr("coeld.engine.model.kv_cache.page.OS_PAGE", size)
-
-
-def manifest_of(name: str) -> SimpleNamespace:
-    """As much of a full-size model's manifest as the cache reads."""
-    known = shape(name)
-    demand = known.quantized_demand("Q4_0")
-    return SimpleNamespace(
-        demand=demand,
-        shape=SimpleNamespace(
-            layers=demand.layers,
-            experts=demand.experts,
-            hidden=demand.hidden,
-            residual_width=demand.residual_width,
-        ),
-        layers=[SimpleNamespace(mixer=mixer) for mixer in known._mixers],
-        caches=demand.caches,
-        shards=demand.shards,
-        layer_shards=[cache.shards for cache in demand.caches],
-        saved_input_bytes=demand.hidden * 5 // 4,
-        ngram_token_bytes=0,
-        state_bytes=demand.state_bytes,
-        kv_bits=16,
-    )
 
 
 def ranks_of(demand, works: list[int], layers: range):

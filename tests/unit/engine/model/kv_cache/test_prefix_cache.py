@@ -8,7 +8,6 @@ import pytest
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.errors import Overloaded
 from lab.engines.span_devices import (
-    CHAIN,
     LOTS,
     A,
     B,
@@ -25,16 +24,6 @@ from lab.engines.span_devices import (
 from tests.harness.seeds import seeds
 
 SYSTEM = random_tokens(Random(0), 2 * PAGE_TOKENS + 9)
-
-
-@pytest.fixture(params=["alone", "pipeline", "group"])
-def swarm(request, device):
-    devices = [device(node) for node in (A, B, C)[: 1 if request.param == "alone" else 3]]
-    return (
-        gathered(devices)
-        if request.param == "group"
-        else routed(devices, CHAIN * (len(devices) > 1))
-    )
 
 
 def turn(asked, prompt, tokens: int = 6):

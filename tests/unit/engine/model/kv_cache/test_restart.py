@@ -1,18 +1,19 @@
 """Prompts survive a restart, with every kind of layer and in every layout."""
 
+from random import Random
+
 import pytest
 
 from coeld.engine.model.kv_cache import disk_cache
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
-from lab.engines.span_devices import CHAIN, A, B, C, routed
-from tests.unit.engine.model.kv_cache import test_disk_cache
-from tests.unit.engine.model.kv_cache.test_checkpoints import all_counted, turn
-from tests.unit.engine.model.kv_cache.test_disk_cache import FULL, OTHER, PROMPT
-from tests.unit.engine.parallel.kv_copies import test_copier
-from tests.unit.engine.parallel.kv_copies.test_copier import GROUP
+from lab.engines.span_devices import CHAIN, GROUP, A, B, C, random_tokens, routed
+from tests.harness.cached_turns import turn
+from tests.harness.kv_pages import all_counted
+from tests.harness.tiny_stores import CACHE_FAMILIES, store_fixture
 
-tiny_store, tiny, exact = test_copier.tiny_store, test_copier.tiny, test_copier.exact
-restart = test_disk_cache.restart
+tiny_store = store_fixture(*CACHE_FAMILIES)
+FULL = 4 * PAGE_TOKENS
+PROMPT, OTHER = (random_tokens(Random(seed), FULL + 20) for seed in range(2))
 
 
 def test_a_prompt_that_was_sent_once_survives_a_restart(restart, exact) -> None:

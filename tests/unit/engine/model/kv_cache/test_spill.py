@@ -19,16 +19,15 @@ from coeld.engine.parallel.kv_copies import fetcher
 from coeld.store.store import free_bytes
 from coeld.wire.health import DISK_STALL_S
 from lab.engines.layouts import Span
-from lab.engines.span_devices import LAYERS, A, B, C, becomes, copied, random_tokens, routed
-from tests.unit.engine.model.kv_cache.test_checkpoints import all_counted, begin, turn
-from tests.unit.engine.parallel.kv_copies import test_copier, test_fetcher
-from tests.unit.engine.parallel.kv_copies.test_copier import coverage, rested, resumes_at
+from lab.engines.span_devices import GROUP, LAYERS, A, B, C, becomes, copied, random_tokens, routed
+from tests.harness.cached_turns import begin, coverage, rested, resumes_at, turn
+from tests.harness.kv_pages import all_counted
+from tests.harness.tiny_stores import CACHE_FAMILIES, store_fixture
 
 PAGES = 6
 FULL = PAGES * PAGE_TOKENS
 PROMPT, OTHER = (random_tokens(Random(seed), FULL + 30) for seed in range(2))
-tiny_store, tiny, route = test_copier.tiny_store, test_copier.tiny, test_copier.route
-exact, clock, thaw = test_copier.exact, test_fetcher.clock, test_fetcher.thaw
+tiny_store = store_fixture(*CACHE_FAMILIES)
 
 
 @pytest.fixture
@@ -104,7 +103,7 @@ def test_a_loss_costs_as_little_as_with_copies_in_memory(spilling, route, exact,
 
 def test_a_cache_that_holds_one_checkpoint_keeps_the_copied_one_too(spilling, exact) -> None:
     """Only every second checkpoint is copied, and all ranks must resume at the same."""
-    three = spilling((A, B, C), test_copier.GROUP)
+    three = spilling((A, B, C), GROUP)
     request = three[0].until(begin(three[0], PROMPT, 170), 166)
     assert written(*three)
     for each in three:

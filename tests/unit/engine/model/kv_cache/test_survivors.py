@@ -12,12 +12,12 @@ from coeld.sizing.facts import buffer_bytes
 from coeld.wire.ipc.kernels import Kernels
 from coeld.wire.ipc.options import EngineOptions
 from lab.engines.span_devices import A, B, D, becomes, copied, gathered, random_tokens, released
-from tests.unit.engine.model.kv_cache import test_full_cache
+from tests.harness.tiny_stores import store_fixture
 
 PAGES = 7
 PROMPT = random_tokens(Random(0), PAGES * PAGE_TOKENS - 40)
 FULL = (PAGES - 1) * PAGE_TOKENS
-tiny_store, tiny = test_full_cache.tiny_store, test_full_cache.tiny
+tiny_store = store_fixture("wide")
 
 
 @pytest.fixture

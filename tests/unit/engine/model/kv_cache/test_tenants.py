@@ -36,11 +36,6 @@ def tiny_store(request, tiny_gguf, tmp_path_factory) -> Store:
     return store
 
 
-@pytest.fixture(scope="module")
-def tiny(tiny_store):
-    return tiny_store.manifest("tiny")
-
-
 def turn(asked, tenant: int, prompt: list[int], tokens: int = 1):
     return asked.ask(tokens, prompt, cache_prompt=True, tenant=tenant)
 

@@ -7,7 +7,6 @@ import pytest
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.engine.model.kv_cache.page_format import OS_PAGE
 from coeld.sizing.facts import BATCH_TOKENS_MAX
-from coeld.store.store import Store
 from lab.engines.span_devices import (
     CHAIN,
     A,
@@ -20,33 +19,18 @@ from lab.engines.span_devices import (
     routed,
     table,
 )
-from lab.models.importing import import_file
-from lab.models.tiny_checkpoints import write_folder
-from lab.models.tiny_hybrids import write_hybrid
-from tests.unit.engine.model.kv_cache import test_checkpoints as recurrent
-from tests.unit.engine.model.kv_cache.test_checkpoints import all_counted, begin, turn
+from tests.harness.cached_turns import (
+    begin,
+    check_random_moves_and_evictions,
+    check_rejected_drafts,
+    turn,
+)
+from tests.harness.kv_pages import all_counted
+from tests.harness.tiny_stores import store_fixture
 
 LONG = random_tokens(Random(0), 24 * PAGE_TOKENS + 9)
 SLOW = pytest.mark.slow
-swarm, exact = recurrent.swarm, recurrent.exact
-
-
-@pytest.fixture(scope="module", params=["gpt_oss", pytest.param("gemma4", marks=SLOW)])
-def tiny_store(request, tmp_path_factory) -> Store:
-    """gpt-oss gets a window that spans several pages; Gemma's is shorter than one."""
-    root = tmp_path_factory.mktemp("windows")
-    if request.param == "gemma4":
-        folder = write_hybrid(root / "m", "gemma4")
-    else:
-        changes = {"sliding_window": 100, "max_position_embeddings": 4096}
-        folder = write_folder(root / "m", "gpt_oss", **changes)
-    import_file(store := Store(root / "store"), folder, "tiny")
-    return store
-
-
-@pytest.fixture(scope="module")
-def tiny(tiny_store):
-    return tiny_store.manifest("tiny")
+tiny_store = store_fixture("gpt_oss", "gemma4")
 
 
 def limit_to_windows(swarm, tokens: int) -> None:
@@ -135,14 +119,13 @@ def test_stages_agree_when_one_has_evicted_the_window_where_another_resumes(devi
 
 @SLOW
 def test_rejected_drafts_leave_no_trace(swarm, exact) -> None:
-    recurrent.test_rejected_drafts_leave_no_trace_in_the_state(swarm, exact)
+    check_rejected_drafts(swarm, exact, LONG[:50])
 
 
 @pytest.mark.parametrize("seed", [pytest.param(n, marks=SLOW) for n in range(8)])
 def test_whatever_is_evicted_the_logits_are_those_of_one_device(device, exact, monkeypatch, seed):
     monkeypatch.setattr("coeld.engine.model.kv_cache.checkpoints.BATCH_TOKENS_MAX", 0)
-    monkeypatch.setattr(recurrent, "SYSTEM", LONG)
-    recurrent.test_whatever_happens_the_logits_are_those_of_one_device(device, exact, seed)
+    check_random_moves_and_evictions(device, exact, LONG, seed)
 
 
 @pytest.mark.parametrize("is_known", [False, True])

@@ -6,8 +6,7 @@ import pytest
 from coeld.engine.model import native
 from coeld.store.shape import Attention
 from lab.models.attention_layers import COUNTS_BYTES, AttentionLayers, Chunk, Pages
-from tests.unit.engine.model.native.test_native import KERNELS
-from tests.unit.engine.model.native.test_sparse_attention import in_chunks
+from tests.harness.kernels import KERNELS, in_chunks
 
 HIDDEN, TOKENS = 64, 330
 ERROR_MAX = 0.02

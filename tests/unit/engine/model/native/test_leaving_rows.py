@@ -10,7 +10,7 @@ from coeld.engine.model.batch import FUSION_TOKENS, Pruning, Segment, row_plans
 from coeld.engine.model.native import structs
 from coeld.store.shape import Attention
 from lab.models.attention_layers import AttentionLayers, Chunk, Pages
-from tests.unit.engine.model.native.test_native import KERNELS
+from tests.harness.kernels import KERNELS
 
 HIDDEN, TOKENS = 64, 700
 

@@ -15,10 +15,9 @@ from coeld.engine.model.quantizer import quantize
 from coeld.engine.model.weights import Weights
 from coeld.engine.worker.timing import SHAPE
 from coeld.store.shape import Activation, expert_matrices
+from tests.harness.kernels import KERNELS
 
 FORMS = [*product((8, 4, 3, 2), (16, 32, 64, 128)), (32, 0)]
-KERNELS = [name for name in ("vnni", "avx512", "avx2", "dotprod", "plain") if native.use(name)]
-native.use(None)
 
 
 @pytest.fixture(autouse=True)

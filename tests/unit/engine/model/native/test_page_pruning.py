@@ -8,7 +8,7 @@ import pytest
 from coeld.engine.model import native
 from coeld.store.shape import Attention
 from lab.models.attention_layers import AttentionLayers, Chunk, Pages
-from tests.unit.engine.model.native.test_native import KERNELS
+from tests.harness.kernels import KERNELS
 
 HIDDEN, TOKENS, DIM = 64, 1100, 32
 MIXER = Attention(6, 2, DIM, 0)

@@ -1,7 +1,6 @@
 """Sparse attention against plain numpy, and against itself to the bit."""
 
 from functools import reduce
-from itertools import pairwise
 
 import numpy as np
 import pytest
@@ -12,7 +11,7 @@ from coeld.engine.model.batch import ImageSpan
 from coeld.store.qwen4 import INDEX_BLOCK, Indexer
 from coeld.store.shape import Attention
 from lab.models.attention_layers import AttentionLayers, Chunk, Pages
-from tests.unit.engine.model.native.test_native import KERNELS
+from tests.harness.kernels import KERNELS, in_chunks
 
 HIDDEN, TOKENS = 64, 700
 WIDTHS = 32, 16, 8
@@ -28,12 +27,6 @@ def drawn(seed: int, bits: int, tokens: int = TOKENS, budget: int = 0):
     mixer = Attention(group * kv_heads, kv_heads, dim, 0, indexer=indexer)
     x = rng.standard_normal((tokens, HIDDEN), np.float32)
     return AttentionLayers(mixer, HIDDEN, tokens, bits, seed=seed), x
-
-
-def in_chunks(layer: AttentionLayers, x, cuts=(), images=()):
-    pages = Pages(layer, images)
-    spans = pairwise((0, *cuts, len(x)))
-    return np.concatenate([layer.run(Chunk(pages, first, x[first:stop])) for first, stop in spans])
 
 
 def angles_of(layer: AttentionLayers, tokens: int, images):

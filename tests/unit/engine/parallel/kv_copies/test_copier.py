@@ -16,10 +16,10 @@ from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.engine.parallel.kv_copies.copier import Copier
 from coeld.engine.parallel.kv_copies.copy_session import CopyService
 from coeld.errors import Interrupted, PeerGone
-from coeld.store.store import Store
 from lab.engines.layouts import Span
 from lab.engines.span_devices import (
     CHAIN,
+    GROUP,
     LAYERS,
     A,
     B,
@@ -29,46 +29,17 @@ from lab.engines.span_devices import (
     copied,
     following,
     random_tokens,
-    released,
     routed,
     table,
 )
-from lab.models.importing import import_file
-from lab.models.tiny_checkpoints import write_folder
-from lab.models.tiny_hybrids import write_hybrid
-from tests.unit.engine.model.kv_cache import test_checkpoints as recurrent
-from tests.unit.engine.model.kv_cache.test_checkpoints import all_counted, begin, turn
+from tests.harness.cached_turns import begin, coverage, rested, resumes_at, turn
+from tests.harness.kv_pages import all_counted
+from tests.harness.tiny_stores import CACHE_FAMILIES, store_fixture
 
 PROMPT = random_tokens(Random(0), 4 * PAGE_TOKENS + 30)
 FULL = 4 * PAGE_TOKENS
-GROUP = (Span((A, B, C), 0, LAYERS),)
 SLOW = pytest.mark.slow
-OTHERS = "qwen3_moe", "gpt_oss", "lfm2_moe", "qwen4_moe", "gemma4"
-exact = recurrent.exact
-
-
-@pytest.fixture(
-    scope="module", params=["qwen3_5_moe", *(pytest.param(name, marks=SLOW) for name in OTHERS)]
-)
-def tiny_store(request, tmp_path_factory) -> Store:
-    root, family = tmp_path_factory.mktemp("copies"), request.param
-    if family in ("qwen3_moe", "gpt_oss"):
-        window = {"sliding_window": 100} if family == "gpt_oss" else {}
-        folder = write_folder(root / "m", family, max_position_embeddings=4096, **window)
-    else:
-        folder = write_hybrid(root / "m", family)
-    import_file(store := Store(root / "store"), folder, "tiny")
-    return store
-
-
-@pytest.fixture(scope="module")
-def tiny(tiny_store):
-    return tiny_store.manifest("tiny")
-
-
-@pytest.fixture(params=[GROUP, CHAIN], ids=["group", "pipeline"])
-def route(request):
-    return request.param
+tiny_store = store_fixture(*CACHE_FAMILIES)
 
 
 @pytest.fixture
@@ -80,25 +51,6 @@ def three(device, route):
 @pytest.fixture
 def no_fetching(monkeypatch) -> None:
     monkeypatch.setattr("coeld.engine.parallel.router.Router.sources", lambda _: ())
-
-
-def rested(*devices) -> bool:
-    return released(*devices) and copied(*devices)
-
-
-def resumes_at(asked, request: Request, lost) -> int:
-    """Lose a device, and return the start of the page in which the request resumed."""
-    before = request.stats.computed_tokens
-    lost.close()
-    asked.finish()
-    position = len(request.tokens) - 1 - (request.stats.computed_tokens - before)
-    return position - position % PAGE_TOKENS
-
-
-def coverage(asked):
-    asked.model.maintain(0)
-    assert copied(asked)
-    return asked.model.copier.coverage
 
 
 @pytest.mark.parametrize(("lost", "shared"), [(1, True), (2, False)])

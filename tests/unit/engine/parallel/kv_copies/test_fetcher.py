@@ -1,7 +1,6 @@
 """Fetching KV pages between real engines: what is reused, and what a stuck source costs."""
 
 import threading
-import time
 from random import Random
 from types import SimpleNamespace
 
@@ -9,7 +8,6 @@ import pytest
 
 from coeld.engine.model.batch import RowCount
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
-from coeld.engine.parallel.kv_copies import fetcher
 from coeld.engine.parallel.kv_copies.copier import Copier
 from coeld.engine.parallel.transport import frames
 from lab.engines.layouts import Span
@@ -24,33 +22,16 @@ from lab.engines.span_devices import (
     released,
     routed,
 )
-from tests.unit.engine.model.kv_cache import test_checkpoints as recurrent
-from tests.unit.engine.model.kv_cache.test_checkpoints import begin, turn
+from tests.harness.cached_turns import begin, finishes, turn
 
 FULL = 4 * PAGE_TOKENS
 PROMPT, OTHER = (random_tokens(Random(seed), FULL + 9) for seed in range(2))
 ROUTES = {"replicas": (), "stage": [Span(B, 0, LAYERS)], "group": [Span((A, B), 0, LAYERS)]}
-exact = recurrent.exact
 
 
 @pytest.fixture
 def no_copies(monkeypatch) -> None:
     monkeypatch.setattr(Copier, "_copy", lambda *_: True)
-
-
-@pytest.fixture
-def clock(monkeypatch):
-    """The fetches' time moves only when the test moves it."""
-    made = SimpleNamespace(now_s=time.monotonic(), monotonic=lambda: made.now_s)
-    monkeypatch.setattr(fetcher, "time", made)
-    return made
-
-
-@pytest.fixture
-def thaw():
-    event = threading.Event()
-    yield event
-    event.set()
 
 
 def intercept(device, kind, before) -> list:
@@ -70,10 +51,6 @@ def intercept(device, kind, before) -> list:
 
     device.model.copier.service = service
     return seen
-
-
-def finishes(asked) -> bool:
-    return becomes(lambda: asked.scheduler.turn() or not asked.scheduler.active)
 
 
 @pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)

@@ -6,8 +6,8 @@ from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.store import Store
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import write_hybrid
+from tests.harness.chat_models import REWRITING, passage
 from tests.harness.engine import Engine
-from tests.unit.engine.serving.conversations.test_turns import REWRITING, passage
 
 
 @pytest.fixture(scope="module")

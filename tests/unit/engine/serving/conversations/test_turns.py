@@ -20,7 +20,16 @@ from coeld.engine.serving.text.tokenizer import Context, ModelText
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.store import Store
 from coeld.wire.requests import Call, GenerationRequest, Message, PromptProgress, Tool
-from tests.harness.chat_models import NAMES, QWEN, CollectedAnswer, Forbidden, derived, scripted
+from tests.harness.chat_models import (
+    NAMES,
+    QWEN,
+    REWRITING,
+    CollectedAnswer,
+    Forbidden,
+    derived,
+    passage,
+    scripted,
+)
 from tests.harness.protocols import BODIES, Turn, exchange_of
 
 CONTEXT = Context(1 << 16, "", "")
@@ -40,16 +49,6 @@ CALLS = {
     "gemma": 'call:g{x:<|"|>%s<|"|>}',
     "params": 'g"><param name="x">%s</param>',
 }
-REWRITING = (
-    "Today is {{ strftime_now('%d %B') }}. {{ tools | tojson if tools }}"
-    "{% for m in messages %}<{{ m.role }}>"
-    "{% set is_over = messages[loop.index:] | selectattr('role', 'eq', 'user') | list %}"
-    "{% if m.role == 'assistant' and (SWITCH or not is_over) %}"
-    "<think>{{ m.reasoning_content }}</think>{% endif %}{{ m.content }}"
-    "{% for c in m.tool_calls or [] %}<tool_call>{{ c.function | tojson }}</tool_call>{% endfor %}"
-    "{% endfor %}<assistant><think>{{ '</think>' if enable_thinking is false }}"
-)
-"""It prints the date like gpt-oss, and drops the reasoning of finished turns like Qwen3.5."""
 SWITCHES = {"rewriting": "false", "preserving": "preserve_thinking"}
 
 
@@ -112,10 +111,6 @@ class ScriptedServer:
             self.cache.append(request.prompt)
             request.listener.done(request, "length")
         return len(self.cache) - before
-
-
-def passage(name: object, words: int = 100) -> str:
-    return f"q{name}q" + " the" * words
 
 
 def converse(text: ModelText, protocol: str, seed: int, clock, idles: bool = True) -> None:

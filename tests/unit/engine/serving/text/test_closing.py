@@ -14,18 +14,9 @@ from coeld.engine.serving.text.call_mask import CallMask
 from coeld.engine.serving.text.masks import Mask
 from coeld.wire.requests import OutputFormat
 from tests.harness.chat_models import NAMES, CollectedAnswer, generated
-from tests.unit.engine.serving.text.test_endings import ASK, formed
-from tests.unit.engine.serving.text.test_inheriting import check_cuts
-from tests.unit.engine.serving.text.test_schemas import INTEGER, STRING, object_of
-from tests.unit.engine.serving.text.test_slips import (
-    LS,
-    SHELL,
-    TEXTS,
-    offering,
-    printed,
-    random_calls,
-    slipped,
-)
+from tests.harness.chat_requests import ASK, INTEGER, STRING, formed, object_of, offering
+from tests.harness.interrupted_answers import check_cuts
+from tests.harness.tool_calls import LS, SHELL, TEXTS, printed, random_calls, slipped
 
 
 def list_of(items: dict) -> dict:

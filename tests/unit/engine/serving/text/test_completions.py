@@ -12,7 +12,7 @@ from coeld.engine.serving.text.prompts import prompt_for
 from coeld.engine.serving.text.tokenizer import Context
 from coeld.wire.requests import GenerationRequest, Message, SourceFile, TextDelta
 from tests.harness.chat_models import CONTEXT, generated, scripted
-from tests.unit.engine.serving.text.test_inheriting import check_cuts
+from tests.harness.interrupted_answers import check_cuts
 
 CODE = "a = 1\n    b = 2\n\tc\n  d"
 

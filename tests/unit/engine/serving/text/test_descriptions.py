@@ -10,9 +10,8 @@ from coeld.engine.serving.text.prompts import prompt_for, prompt_of
 from coeld.errors import BadRequest
 from coeld.wire.requests import Call, Message, Tool
 from tests.harness.chat_models import CONTEXT, NAMES
+from tests.harness.chat_requests import ASK, STRING, formed, object_of
 from tests.harness.protocols import exchange_of
-from tests.unit.engine.serving.text.test_endings import ASK, formed
-from tests.unit.engine.serving.text.test_schemas import STRING, object_of
 
 DOG = object_of(name=STRING | {"description": 'The "chien" Zoë'})
 NOTE = '\n\nAnswer in JSON with these fields:\n- name: The "chien" Zoë'

@@ -12,19 +12,15 @@ from coeld.engine.serving.text.tokenizer import ModelText
 from coeld.errors import BadRequest
 from coeld.store.capabilities import can_insert
 from coeld.store.store import Store
-from coeld.wire.requests import GenerationRequest, Message, OutputFormat, Tool
+from coeld.wire.requests import GenerationRequest, Tool
 from tests.harness.chat_models import CONTEXT, derived, scripted
+from tests.harness.chat_requests import ASK, formed
 
-ASK = GenerationRequest(messages=(Message(role="user", content="hi"),))
 FIM = ["<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>", "<|fim_pad|>"]
 
 
 def zeros(**bounds: int) -> dict:
     return {"type": "array", "items": {"type": "integer"}, **bounds}
-
-
-def formed(schema: dict) -> GenerationRequest:
-    return replace(ASK, form=OutputFormat(kind="json_schema", value=schema))
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,6 @@
 """An answer that another coordinator takes over at any token has the same output. No model runs:
 the logits are scripted, or drawn from the position."""
 
-from collections.abc import Callable, Sequence
 from random import Random
 
 import numpy as np
@@ -9,20 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.engine.core.sampler import Sampler
-from coeld.engine.serving.answer import request_for
-from coeld.engine.serving.text.tokenizer import ModelText
-from coeld.wire import requests as events
-from coeld.wire.requests import GenerationRequest, OutputFormat, Relayed
-from tests.harness.chat_models import CONTEXT, FAMILIES, CollectedAnswer, closing_bias
-from tests.unit.engine.serving.text.test_schemas import ASK, INTEGER, STRING, object_of
-from tests.unit.engine.serving.text.test_slips import (
-    TEXTS,
-    offering,
-    printed,
-    random_calls,
-    slipped,
-    written,
-)
+from coeld.wire.requests import OutputFormat
+from tests.harness.chat_models import FAMILIES, closing_bias
+from tests.harness.chat_requests import ASK, INTEGER, STRING, object_of, offering
+from tests.harness.interrupted_answers import check_cuts
+from tests.harness.tool_calls import TEXTS, printed, random_calls, slipped, written
 
 SCHEMA = object_of("a", "b", a=STRING, b=INTEGER)
 SAMPLED = replace(ASK, temperature=1.0, seed=3, max_tokens=40, frequency_penalty=0.5)
@@ -33,44 +23,6 @@ ASKS = {
     "call": ("qwen", replace(SAMPLED, tools=offering(SCHEMA).tools, tool_choice="required")),
     "echo": ("qwen", replace(SAMPLED, messages=None, prompt="One two", echo=True, logprobs=2)),
 }
-Logits = Callable[[int], np.ndarray]
-
-
-def answer(
-    text: ModelText, ask: GenerationRequest, logits: Logits, inherited: Sequence[int] = ()
-) -> list:
-    heard = CollectedAnswer()
-    relayed = Relayed(context_tokens=0, image_pixels_max=0, tokens=tuple(inherited))
-    request = request_for(replace(ask, relayed=relayed), {}, text, CONTEXT, 0, heard, heard)
-    reason = None
-    for token in inherited:
-        reason = request.inherit(token, text.manifest.shape.vocab)
-    while not reason:
-        reason = request._emit(request.sampler.choose(logits(request.generated)))
-    request.listener.done(request, reason)
-    return heard.events
-
-
-def output(heard: list) -> tuple:
-    def joined(*kinds: type) -> str:
-        return "".join(event.text for event in heard if isinstance(event, kinds))
-
-    scores = [each for e in heard if isinstance(e, events.TextDelta) for each in e.logprobs]
-    names = [event.name for event in heard if isinstance(event, events.CallBegun)]
-    texts = map(joined, (events.TextDelta, events.Reasoning, events.Arguments))
-    return *texts, scores, names, heard[-1]
-
-
-def check_cuts(text: ModelText, ask: GenerationRequest, logits: Logits, every: int) -> tuple:
-    """Interrupt the answer after some of its TokensSent, and after the last."""
-    whole = answer(text, ask, logits)
-    cuts = [at + 1 for at, event in enumerate(whole) if isinstance(event, events.TokensSent)]
-    for cut in cuts[::-every]:
-        sent = (event.tokens for event in whole[:cut] if isinstance(event, events.TokensSent))
-        rest = answer(text, ask, logits, [token for tokens in sent for token in tokens])
-        assert output(whole[:cut] + rest) == output(whole), f"cut={cut}"
-    assert cuts
-    return output(whole)
 
 
 @pytest.mark.parametrize("kind", ASKS)

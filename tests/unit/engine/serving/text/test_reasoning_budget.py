@@ -16,21 +16,20 @@ from coeld.wire.requests import GenerationRequest, Message, OutputFormat
 from tests.harness.chat_models import (
     CONTEXT,
     QWEN,
+    REASONING_MARKS,
     CollectedAnswer,
     closing_bias,
     derived,
     generated,
     turns,
 )
-from tests.unit.engine.serving.text.test_inheriting import check_cuts
-from tests.unit.engine.serving.text.test_resuming import MARKS, QUESTION
-from tests.unit.engine.serving.text.test_schemas import INTEGER, object_of
-from tests.unit.engine.serving.text.test_slips import offering
+from tests.harness.chat_requests import INTEGER, QUESTION, object_of, offering
+from tests.harness.interrupted_answers import check_cuts
 
 ASK = GenerationRequest(messages=(QUESTION,), reasoning_budget_tokens=12, max_tokens=200)
 SCHEMA = object_of("a", a=INTEGER)
 FORM = OutputFormat(kind="json_schema", value=SCHEMA)
-REASONERS = {**MARKS, "plain-markers": ("<think>", "</think>"), "qwen4": ("", "</think>")}
+REASONERS = {**REASONING_MARKS, "plain-markers": ("<think>", "</think>"), "qwen4": ("", "</think>")}
 
 
 def wanting(text: ModelText, token: int) -> np.ndarray:
@@ -81,7 +80,7 @@ def test_the_answer_follows_the_budget(family, name: str, budget: int, form) -> 
 )
 def test_a_call_may_follow(family, name: str, call: str, choice: str) -> None:
     ask = replace(ASK, tools=offering(SCHEMA).tools, tool_choice=choice)
-    heard, _ = brooding(family(name), ask, MARKS[name][0], call)
+    heard, _ = brooding(family(name), ask, REASONING_MARKS[name][0], call)
     assert (heard.calls, heard.done["reasoning_budget_reached"]) == ([("run", {"a": 1})], True)
 
 

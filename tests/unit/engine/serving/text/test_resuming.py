@@ -5,21 +5,10 @@ from msgspec.structs import replace
 
 from coeld.engine.serving.text.prompts import prompt_of
 from coeld.wire.requests import GenerationRequest, Message, OutputFormat
-from tests.harness.chat_models import scripted
+from tests.harness.chat_models import REASONING_MARKS, scripted
+from tests.harness.chat_requests import QUESTION
 
-QUESTION = Message(role="user", content="Capital?")
 REASONING, CONTENT = "They mean\n\nthe Swiss one.", "It is Bern."
-MARKS = {
-    "qwen": ("<think>", "</think>"),
-    "qwen3.5": ("", "</think>"),
-    "lfm": ("<think>", "</think>"),
-    "gemma": ("<|channel>thought", "<channel|>"),
-    "mistral-named": ("[THINK]", "[/THINK]"),
-    "gpt-oss": (
-        "<|channel|>analysis<|message|>",
-        "<|end|><|start|>assistant<|channel|>final<|message|>",
-    ),
-}
 
 
 def continuing(reasoning: str, content: str = "") -> GenerationRequest:
@@ -27,9 +16,9 @@ def continuing(reasoning: str, content: str = "") -> GenerationRequest:
     return GenerationRequest(messages=(QUESTION, begun), continue_final=True)
 
 
-@pytest.mark.parametrize("name", MARKS)
+@pytest.mark.parametrize("name", REASONING_MARKS)
 def test_the_model_reads_what_it_wrote_and_the_client_gets_the_rest(family, name: str) -> None:
-    text, (opening, closing) = family(name), MARKS[name]
+    text, (opening, closing) = family(name), REASONING_MARKS[name]
     first = prompt_of(text, GenerationRequest(messages=(QUESTION,)))
     whole = first + opening + REASONING + closing + CONTENT
     cuts = ("They", ""), ("They mean", ""), (REASONING, ""), (REASONING, "It is")

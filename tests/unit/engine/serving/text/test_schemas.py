@@ -14,24 +14,10 @@ from msgspec.structs import replace
 from coeld.engine.serving.text.schemas import ENFORCED
 from coeld.engine.serving.text.tokenizer import ModelText
 from coeld.errors import BadRequest
-from coeld.wire.requests import GenerationRequest, Message, OutputFormat, Tool
+from coeld.wire.requests import OutputFormat, Tool
 from tests.harness.chat_models import Forbidden, scripted
-
-ASK = GenerationRequest(messages=(Message(role="user", content="hi"),))
-STRING, INTEGER = {"type": "string"}, {"type": "integer"}
-
-
-def object_of(*required: str, **properties: Any) -> dict[str, Any]:
-    return {"type": "object", "properties": properties, "required": [*required]}
-
-
-def gemma(value: Any) -> str:
-    """As Gemma's template prints it."""
-    if isinstance(value, dict):
-        return "{" + ",".join(f"{key}:{gemma(one)}" for key, one in value.items()) + "}"
-    if isinstance(value, list):
-        return f"[{','.join(map(gemma, value))}]"
-    return f'<|"|>{value}<|"|>' if isinstance(value, str) else json.dumps(value)
+from tests.harness.chat_requests import ASK, INTEGER, STRING, object_of
+from tests.harness.tool_calls import gemma
 
 
 def call_of(text: ModelText, arguments: Any, write=None) -> str:

@@ -16,7 +16,8 @@ from coeld.store.store import Store
 from coeld.wire.requests import GenerationRequest, Message
 from lab.engines.span_devices import A, B, C, D, Device, routed
 from lab.models.tiny_vision import image_file, write_seeing
-from tests.golden.test_vision import FLOAT32, Recording, add
+from tests.harness.logits import Recording
+from tests.harness.vision import FLOAT32, add
 
 FRAMES = {str(10**23 + seed): image_file(40, 30, seed) for seed in range(8)}
 

@@ -14,9 +14,9 @@ from coeld.engine.serving.vision.images import ImageFile
 from coeld.store.store import Store
 from coeld.wire.requests import GenerationRequest, Message
 from lab.models.tiny_vision import IMAGES, write_seeing
-from tests.golden.test_offloading import opened
-from tests.golden.test_vision import FLOAT32, MARKS, add, logits_of
-from tests.unit.agent.engine_link.test_engine_process import OPTIONS
+from tests.harness.engine_options import OPTIONS
+from tests.harness.open_models import opened
+from tests.harness.vision import FLOAT32, MARKS, add, logits_of
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,33 @@
+"""Gives the verdict on a swarm of three whose status a test has changed."""
+
+import copy
+import time
+from typing import Any
+
+from coeld.diagnosis.verdict import decide
+from coeld.wire.status import Verdict
+from tests.harness.swarm_status import member, swarm, typed
+
+NOW = time.mktime((2026, 3, 14, 22, 0, 0, 0, 0, -1))
+KITCHEN, ATTIC, GARAGE = (member(n, name=s) for n, s in enumerate(("kitchen", "attic", "garage")))
+ALONE = {"node.members": [GARAGE]}
+UNCOVERED = {"node.routes.covered": 60}
+SHORT = UNCOVERED | {"node.routes.missing_bytes": 412_300_000}
+
+
+def seen(device: dict[str, Any], ago_s: int = 34 * 60) -> dict[str, Any]:
+    return {"node": device["node"], "name": device["name"], "last_seen": int(NOW) - ago_s}
+
+
+def verdict_of(changes: dict[str, Any]) -> Verdict:
+    """Judge garage's status in a healthy swarm of three, after setting these dotted keys."""
+    status = copy.deepcopy(swarm(KITCHEN, ATTIC, GARAGE))
+    status["network"] |= {"encrypted": True, "members": [seen(KITCHEN), seen(ATTIC)]}
+    for dotted, value in changes.items():
+        *parents, key = dotted.split(".")
+        section = status
+        for parent in parents:
+            section = section[parent]
+        assert key in section or key == "avoided"
+        section[key] = value
+    return decide(typed(status), NOW)
