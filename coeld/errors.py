@@ -11,6 +11,13 @@ from coeld.ids import NodeId
 class CoeldError(Exception):
     """Everything that coeld raises on purpose derives from this class."""
 
+    nodes: tuple[NodeId, ...] | None = None
+    """These devices have computed the NaN of a WrongResult, or died with an EngineGone."""
+
+
+class InternalError(CoeldError):
+    """A request has met a bug, which has ended only that request."""
+
 
 class ConfigError(CoeldError):
     """A configuration key is unknown, has the wrong type, or is out of range."""
@@ -99,6 +106,18 @@ class ContextTooLong(RequestError):
         """`tokens` holds the lengths of the prompt and of the context."""
         super().__init__(message, param, "context_length_exceeded")
         self.tokens = tokens
+
+
+class FatalRequest(RequestError):
+    """The request kills engines; see coeld.wire.deaths."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "This request is refused, because an engine has died twice while computing it. It may "
+            "need too much memory, or meet a bug. Shorten it, or simplify its schema, grammar or "
+            "tools. The devices' logs say how the engines ended.",
+            code="fatal_request",
+        )
 
 
 class NanOnOneDevice(WrongResult):

@@ -56,6 +56,7 @@ VOCABULARY = (
     "context",
     "workload",
     "health",
+    "deaths",
     "fair_queue",
     "device_names",
     "offer",

@@ -113,8 +113,8 @@ class NodeDriver:
                 self._parts.queue.decided(effect)
             case DeleteModel(name):
                 self._parts.models.library.delete(name)
-            case SaveRelapses(record):
-                self._relapses.save(record)
+            case SaveRelapses(record, counted_at):
+                self._relapses.save(record, counted_at)
             case Report(text):
                 log.info("%s", text)
             case _:

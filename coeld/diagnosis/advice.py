@@ -11,6 +11,10 @@ REJOIN: Final = (
     "CODE only from `coeld invite` on the device where you ran `coeld remove`."
 )
 """A code from any other device might be that of a swarm which includes the removed one."""
+BROKEN_MODEL: Final = (
+    "Its file was converted badly, or it overflows on some prompts. Install it from another file, "
+    "or with more bits."
+)
 ONE_WAY: Final = (
     "Let this device's firewall pass network.mqtt_port (1884/tcp). If it is in a container or "
     "behind a router, publish that port and name the outside address in network.announce."

@@ -12,8 +12,7 @@ from typing import Final
 
 from msgspec import structs
 
-from coeld.diagnosis.advice import ONE_WAY, REJOIN, has_other_key
-from coeld.wire.health import RelapseCause
+from coeld.diagnosis.advice import BROKEN_MODEL, ONE_WAY, REJOIN, has_other_key
 from coeld.wire.status import DaemonStatus, State, Verdict
 from coeld.wire.status_faults import device_faults
 from coeld.wire.status_host import DamageStatus
@@ -44,8 +43,8 @@ FIRST_MODEL: Final = "granite-3.1-1b-a400m"
 def decide(status: DaemonStatus, now: float) -> Verdict:
     """Return the verdict at Unix time `now`. Of several causes, it names the one to mend first."""
     if _can_answer(status):
-        if needed := _needs_wrong_device(status):
-            return needed
+        if failing := _needs_faulty_device(status) or _broken_model(status):
+            return failing
         verdict = next(_impairments(status, now), None) or _ready(status)
         if verdict.state == "degraded":
             return structs.replace(verdict, advice=f"{STILL_ANSWERS} {verdict.advice}")
@@ -107,17 +106,21 @@ def _can_answer(status: DaemonStatus) -> bool:
     return not engine.trouble and 0 < routes.total == routes.covered
 
 
-def _needs_wrong_device(status: DaemonStatus) -> Verdict | None:
-    """No request is computed on a device whose results keep being wrong."""
+def _needs_faulty_device(status: DaemonStatus) -> Verdict | None:
     for fault, devices in device_faults(status):
-        wrong = (one for one in devices if one.untested and one.relapse_cause == RelapseCause.WRONG)
-        needed = [
-            one for one in wrong if one.relapses > 1 and one.node in status.node.routes.primary
-        ]
-        if needed and not status.node.routes.answering_alone:
+        if needed := [one for one in devices if one.node in status.node.routes.blocked_by]:
+            state: State = "unavailable" if any(one.relapses > 1 for one in needed) else "starting"
             advice = f"No other device can take that share. {fault.advice}"
-            return Verdict("unavailable", fault.template.format(_names(needed)), advice)
+            return Verdict(state, fault.template.format(_names(needed)), advice)
     return None
+
+
+def _broken_model(status: DaemonStatus) -> Verdict | None:
+    """Other prompts may work, so this must not make a health check turn all clients away."""
+    if not any(one.computes_nan for one in present(status)):
+        return None
+    summary = f"{_model(status)} is broken: it has computed NaN on several devices."
+    return Verdict("degraded", summary, BROKEN_MODEL)
 
 
 def _has_only_encoders(status: DaemonStatus) -> bool:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from coeld.engine.model.work_log import WORK_LOG
 from coeld.engine.process import Engine
 from coeld.engine.serving.agent_link import AgentLink
 from coeld.engine.serving.bench.threads import choose_threads
@@ -28,6 +29,8 @@ def main() -> int:
     use_one_heap()
     keep_freed_buffers()
     configure_logging()
+    if options.work_log_fd is not None:
+        WORK_LOG.share(options.work_log_fd)
     Images.pixels_max = options.image_pixels_max
     options = replace(
         options, threads=choose_threads(Path(options.calibration).parent, threads=options.threads)

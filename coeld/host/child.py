@@ -58,14 +58,14 @@ async def read_message(reader: asyncio.StreamReader) -> dict[str, Any] | None:
     return decode_line(line) if line.endswith(b"\n") else None
 
 
-async def start(command: Callable[[int], list[str]], line_bytes_max: int) -> Child:
+async def start(command: Callable[[int], list[str]], line_bytes_max: int, *more_fds: int) -> Child:
     """Starts the command line that `command` builds from the inherited file descriptor."""
     ours, theirs = socket.socketpair()
     with theirs, contextlib.ExitStack() as unless_started:
         unless_started.enter_context(ours)
         process = await asyncio.create_subprocess_exec(
             *command(theirs.fileno()),
-            pass_fds=(theirs.fileno(),),
+            pass_fds=(theirs.fileno(), *more_fds),
             stdin=asyncio.subprocess.DEVNULL,
             env=environment(),
         )

@@ -10,6 +10,7 @@ from coeld.ids import Lot, ModelHash, NodeId
 from coeld.sizing.context import SpillFault
 from coeld.sizing.facts import ModelDemand, Resources
 from coeld.sizing.lot_sets import LotForm
+from coeld.wire.deaths import Death
 from coeld.wire.demand import Install, Installed
 from coeld.wire.health import RelapseCause, RelapseRecord
 from coeld.wire.pruning import PruningState
@@ -113,6 +114,8 @@ class EngineStopped(Event, frozen=True):
 
     cause: RelapseCause | None = None
     """This is None if it was told to stop."""
+    work: Death = ()
+    """It was computing this."""
 
 
 class KvMemoryReported(Event, frozen=True):
@@ -135,6 +138,12 @@ class LoadFailed(SlotEvent, frozen=True):
 
     lots: tuple[Lot, ...]
     why: str
+    is_fetch: bool = False
+    """No other device has sent them."""
+
+
+class NanConfirmed(SlotEvent, frozen=True):
+    """Several devices have computed NaN for one request, so the model is the cause."""
 
 
 class Used(SlotEvent, frozen=True):
@@ -368,6 +377,7 @@ class SaveRelapses(Struct, frozen=True):
     """Remember the count across restarts of the daemon."""
 
     record: RelapseRecord
+    counted_at: float
 
 
 class BeginRequest(Struct, frozen=True):

@@ -10,7 +10,6 @@ from random import Random
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import FULL_PACE, NodeConfig, Pace
-from coeld.swarm import probation
 from coeld.swarm.deployment.fleet import LAN
 from coeld.swarm.events import (
     Admission,
@@ -40,14 +39,16 @@ from coeld.swarm.events import (
 from coeld.swarm.node_status import describe
 from coeld.swarm.perception.gossip import releases
 from coeld.swarm.perception.gossiping import Perception
+from coeld.swarm.perception.own_deaths import OwnDeaths
 from coeld.swarm.perception.pace import PaceFilter, shares_cpus
 from coeld.swarm.perception.thresholds import Squeeze, with_links, with_resources
 from coeld.swarm.perception.workload import WorkloadMeter
+from coeld.swarm.probation import Probation
 from coeld.swarm.slot import Slot
 from coeld.swarm.update.residency import Residency
 from coeld.wire.copying import updated
 from coeld.wire.demand import Priority
-from coeld.wire.health import FAULTS, HealthTable, RelapseCause
+from coeld.wire.health import FAULTS, HealthTable
 from coeld.wire.records import LINKS_MAX, Release
 from coeld.wire.status_node import NodeStatus
 
@@ -69,6 +70,8 @@ class Node:
         self._pace = PaceFilter()
         self.residency = Residency(config.idle_s or NEVER)
         self.slots = [Slot(self.perception, 0, config)]
+        self._probation = Probation(self.perception, self.slots)
+        self._deaths = OwnDeaths(self.perception)
         self._workload_meters: dict[str, WorkloadMeter] = {}
         """An installed model's workload is remembered while it is closed."""
         self._resided_for: object = None
@@ -116,7 +119,7 @@ class Node:
         if not self._is_unchanged(now):
             self._decide(now)
         if self.health and self.perception.me.relapses.untested:
-            self._out += probation.order_test(self.perception, self.health, self.slots, now)
+            self._out += self._probation.order_test(self.health, now)
             self._judge(now)
         self._out += self.perception.flush(now)
         out, self._out = self._out, []
@@ -180,7 +183,8 @@ class Node:
     def _judge(self, now: float) -> None:
         if self.health:
             self._adopt_findings(self.health)
-        self._out += probation.judge(self.perception, self.health, self.slots, now)
+        deaths = self._deaths.review(now)
+        self._out += self._probation.judge(self.health, deaths, self._pace.keeps_slowing, now)
         if self.health:
             self._share_findings(self.health)
 
@@ -215,16 +219,6 @@ class Node:
         records = (each.record for each in self.perception.membership.members.values())
         if pace != FULL_PACE and shares_cpus(self.perception.me, filter(None, records)):
             return FULL_PACE
-        return pace
-
-    def _measured_pace(self, sample: Pace, is_importing: bool, now: float) -> Pace:
-        """Return the pace to advertise. A lasting slowdown that no program causes is a relapse."""
-        before, relapses = self.perception.me.pace, self.perception.relapses
-        pace = self._checked_pace(
-            self._pace.update(sample, now, relapses.exclusion_s, is_importing)
-        )
-        if pace.lasting and not (pace.busy or before.lasting):
-            relapses.add(RelapseCause.SLOW, now)
         return pace
 
     def _decide(self, now: float) -> None:
@@ -332,7 +326,7 @@ class Node:
                 self.perception.membership.suspect(node, now)
             case ResourcesSampled(resources, is_importing):
                 budget_bytes = self.squeeze.budget(resources, now)
-                pace = self._measured_pace(resources.pace, is_importing, now)
+                pace = self._checked_pace(self._pace.update(resources.pace, now, is_importing))
                 record = updated(with_resources(me, resources, budget_bytes), pace=pace)
                 self.perception.advertise(record, urgent=pace != me.pace)
             case LinksMeasured(links):
@@ -343,11 +337,11 @@ class Node:
             case KvMemoryReported(lacks_kv_memory):
                 self.perception.advertise(updated(me, lacks_kv_memory=lacks_kv_memory))
             case DeviceTested(passed) if self.health:
-                self._out += probation.tested(self.perception, self.health, passed, now)
-            case EngineStopped(cause):
+                self._out += self._probation.tested(self.health, passed, now)
+            case EngineStopped(cause, work):
                 self.perception.relapses.is_testing = False
                 if cause:
-                    self.perception.relapses.add(cause, now)
+                    self._deaths.add(work, self.perception.relapses.add(cause, now), now)
                 self.perception.advertise(
                     updated(me, data_host="", data_port=0, lacks_kv_memory=False)
                 )

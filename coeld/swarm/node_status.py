@@ -12,7 +12,8 @@ from coeld.swarm.deployment.standby import takeover_s
 from coeld.swarm.slot import Placement, Slot
 from coeld.swarm.snapshot import Swarm
 from coeld.swarm.summary import predict, route_of, summary
-from coeld.wire.layout import ranks, shares
+from coeld.wire.health import FAULTS
+from coeld.wire.layout import Layout, ranks, shares
 from coeld.wire.offer import Offer
 from coeld.wire.records import DeviceRecord, Status
 from coeld.wire.rollout import Versions
@@ -147,6 +148,8 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
         relapses=device.relapses.count,
         relapse_cause=device.relapses.cause,
         untested=device.relapses.untested,
+        keeps_slowing=device.relapses.keeps_slowing and device.pace.percent < 100,
+        computes_nan=here and model.computes_nan,
         lacks_kv_memory=device.lacks_kv_memory,
         requests_max=device.requests_max,
         cut_us=device.cut_us,
@@ -227,6 +230,15 @@ def _model(demand: ModelDemand | None) -> OpenModelStatus | None:
     )
 
 
+def _blocked_by(swarm: Swarm, layout: Layout) -> list[NodeId]:
+    findings = (row for offer in swarm.present for row in offer.device.findings)
+    faulty = swarm.untested.union(node for node, condition in findings if condition in FAULTS)
+    whole = (
+        swarm.serving(n, layout) == swarm.demand.all_lots for n in swarm.records.keys() - faulty
+    )
+    return [] if swarm.can_run(layout, faulty) or any(whole) else sorted(faulty & layout.devices)
+
+
 def _placed(state: Placement, swarm: Swarm) -> RoutesStatus:
     demand, switchover, me = state.demand, state.switchover, swarm.me.origin
     total, missing_bytes = demand.layers * demand.experts, state.table.missing_bytes
@@ -248,6 +260,7 @@ def _placed(state: Placement, swarm: Swarm) -> RoutesStatus:
         miss_exponent=miss_exponent(swarm.records.values()),
         decode_time_percent=swarm.decode.time_percent if swarm.decode else None,
         left_out=sorted(switchover.failover.slow),
+        blocked_by=_blocked_by(swarm, layout),
         covered=switchover.served.bit_count(),
         requantized=layout.requantized_lots.bit_count(),
         group=sorted(own, key=lambda node: node != me),

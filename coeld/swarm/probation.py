@@ -2,71 +2,109 @@
 
 The device keeps its own count (coeld.swarm.perception.relapses), because only it sees all causes.
 Another member's finding of a wrong result lasts until this device gossips it about itself.
+
+Standbys cover a short bar, and a new layout a long one. If the model would be much slower that
+way, the device is tested at once; after a wrong result, only if the model could not run at all.
 """
 
+import math
 from collections.abc import Sequence
 from typing import Final
 
+from coeld.swarm.deployment.spare import slowdown_on_standbys, slowdown_when_replanned
 from coeld.swarm.events import BeginTest, Effect, Report, SaveRelapses
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.slot import Slot
 from coeld.wire.copying import updated
-from coeld.wire.health import GOSSIPED, Condition, HealthTable, RelapseCause, RelapseRecord
+from coeld.wire.deaths import Deaths
+from coeld.wire.health import (
+    BACKOFF_STEPS,
+    GOSSIPED,
+    NO_RELAPSES,
+    Condition,
+    HealthTable,
+    RelapseCause,
+    RelapseRecord,
+)
 
-CONDITIONS: Final = Condition.WRONG, Condition.CRASHED
-
-
-def judge(
-    perception: Perception, health: HealthTable | None, slots: Sequence[Slot], now: float
-) -> list[Effect]:
-    """Count a new finding of a wrong result, and advertise the count."""
-    relapses, me = perception.relapses, perception.me
-    if health and me.origin in health.having(Condition.WRONG) and not relapses.record.untested:
-        relapses.add(RelapseCause.WRONG, now)
-    is_slow = me.pace.lasting and not me.pace.busy
-    relapses.tick(now, not (is_slow or any(slot.record.failing for slot in slots)))
-    if health and relapses.record.untested:
-        _exclude(health, relapses.record)
-    if (record := relapses.record) == me.relapses:
-        return []
-    perception.advertise(updated(me, relapse_record=record if record.count else None))
-    effects: list[Effect] = [SaveRelapses(record)]
-    if record.barred and not me.relapses.barred:
-        wait = f"{relapses.exclusion_s / 60:.0f} min"
-        effects.append(Report(f"this device keeps failing ({record.cause}): next test in {wait}"))
-    return effects
+SLOWDOWN_MAX: Final = 2.0
 
 
-def order_test(
-    perception: Perception, health: HealthTable, slots: Sequence[Slot], now: float
-) -> list[Effect]:
-    """Order a test that is due, once this device has loaded the share that it would compute."""
-    relapses = perception.relapses
-    if not relapses.wants_test(now) or health.is_accused or not perception.me.data_port:
-        return []
-    if slot := next((each for each in slots if each.is_ready_for_test), None):
-        relapses.is_testing = True
-        return [BeginTest(slot=slot.index)]
-    has_model = any((each.name or each.placement) and not each.lacks_memory for each in slots)
-    if has_model or relapses.record.cause == RelapseCause.WRONG:
-        return []
-    return tested(perception, health, True, now)  # the new engine has started, and has no work
+class Probation:
+    def __init__(self, perception: Perception, slots: Sequence[Slot]) -> None:
+        self._perception, self._relapses, self._slots = perception, perception.relapses, slots
+        self._weighed_for: object = None
 
+    def judge(
+        self, health: HealthTable | None, deaths: Deaths, keeps_slowing: bool, now: float
+    ) -> list[Effect]:
+        """Count a new finding of a wrong result, and advertise the count."""
+        relapses, me = self._relapses, self._perception.me
+        if health and me.origin in health.having(Condition.WRONG) and not relapses.record.is_wrong:
+            relapses.add(RelapseCause.WRONG, now)
+        relapses.tick(now)
+        record = relapses.record
+        condition = Condition.WRONG if record.is_wrong else Condition.CRASHED
+        if health and record.untested and (me.origin, condition) not in health.shared():
+            health.note(me.origin, condition, GOSSIPED[condition])
+        is_waiting = relapses.is_barred(now) and not relapses.is_wanted
+        unplaced = is_waiting and self._leaves_layouts()
+        record = RelapseRecord(
+            record.count, record.cause, record.untested, unplaced, deaths, keeps_slowing
+        )
+        if record == me.relapses:
+            return []
+        shown = None if record == NO_RELAPSES else record
+        self._perception.advertise(updated(me, relapse_record=shown))
+        effects: list[Effect] = [SaveRelapses(relapses.record, relapses.counted_at)]
+        if is_waiting and (record.count > me.relapses.count or not me.relapses.untested):
+            wait = f"next test within {relapses.bar_s / 60:.0f} min"
+            effects.append(Report(f"this device keeps failing ({record.cause}): {wait}"))
+        return effects
 
-def tested(
-    perception: Perception, health: HealthTable, passed: bool | None, now: float
-) -> list[Effect]:
-    """Take the outcome of a test."""
-    relapses, was_untested = perception.relapses, perception.relapses.record.untested
-    relapses.tested(passed, now)
-    if relapses.record.untested or not was_untested:
-        return []
-    health.clear(health.me, *CONDITIONS)
-    return [Report("this device has passed its test, and is used again")]
+    def _leaves_layouts(self) -> bool:
+        """Return whether this barred device gives up its shares. If it is needed, want its test."""
+        record, me = self._relapses.record, self._perception.me
+        layouts = [s.placement.switchover.layout if s.placement else None for s in self._slots]
+        inputs = self._perception.market, layouts, self._relapses.failed_at
+        if inputs == self._weighed_for:
+            return me.relapses.unplaced
+        self._weighed_for, limit = inputs, math.inf if record.is_wrong else SLOWDOWN_MAX
+        leaves = me.relapses.unplaced or record.count >= BACKOFF_STEPS
+        for slot, layout in zip(self._slots, layouts, strict=True):
+            if not (swarm := slot.swarm):
+                continue
+            without = {me.origin, *(swarm.wrong if record.is_wrong else swarm.untested)}
+            if record.is_wrong and without.issuperset(swarm.records):
+                continue  # no device could check its test
+            if not leaves and layout and slowdown_on_standbys(swarm, layout, without) >= limit:
+                leaves = record.is_wrong
+                self._relapses.is_wanted |= not leaves
+            if leaves and slowdown_when_replanned(swarm, without) >= limit:
+                self._relapses.is_wanted = True
+        return leaves and not self._relapses.is_wanted
 
+    def order_test(self, health: HealthTable, now: float) -> list[Effect]:
+        """Order a test that is due, once this device has loaded the share that it would compute."""
+        relapses, slots = self._relapses, self._slots
+        if not relapses.wants_test(now) or health.is_accused or not self._perception.me.data_port:
+            return []
+        if ready := [each for each in slots if each.is_ready_for_test]:
+            relapses.is_testing = True
+            return [BeginTest(slot=min(ready, key=lambda each: each.computes_nan).index)]
+        has_model = any((each.name or each.placement) and not each.lacks_memory for each in slots)
+        if has_model or relapses.record.is_wrong:
+            return []
+        return self.tested(health, True, now)  # the new engine has started, and has no work
 
-def _exclude(health: HealthTable, record: RelapseRecord) -> None:
-    is_wrong = record.cause == RelapseCause.WRONG or health.is_accused
-    condition = Condition.WRONG if is_wrong else Condition.CRASHED
-    if (health.me, condition) not in health.shared():
-        health.note(health.me, condition, GOSSIPED[condition])
+    def tested(self, health: HealthTable, passed: bool | None, now: float) -> list[Effect]:
+        """A NaN or a disagreement in a test may be the fault of the model or of another rank. So it
+        counts only against a device that others have found wrong, and can still check."""
+        if passed is False:
+            is_wrong = health.me in health.having(Condition.WRONG)
+            passed = not (is_wrong and self._perception.present()[1:])
+        self._relapses.tested(passed, now)
+        if not passed:
+            return []
+        health.clear(health.me, Condition.WRONG, Condition.CRASHED)
+        return [Report("this device has passed its test, and is used again")]

@@ -5,7 +5,6 @@ layout, update carries it out, and the slot advertises the outcome in its `Model
 """
 
 from dataclasses import replace
-from functools import partial
 from typing import Final, NamedTuple
 
 from coeld.diagnosis.problems import lost_table, lost_weights, problems
@@ -25,6 +24,7 @@ from coeld.swarm.events import (
     LoadProgress,
     LotsLoaded,
     MissesMeasured,
+    NanConfirmed,
     OpenVersion,
     ProtectionReported,
     PruningReported,
@@ -40,7 +40,6 @@ from coeld.swarm.events import (
 )
 from coeld.swarm.perception.decode_speed import DecodeMeter
 from coeld.swarm.perception.gossiping import Perception
-from coeld.swarm.perception.relapses import Relapses
 from coeld.swarm.perception.thresholds import RateMeter, moved
 from coeld.swarm.perception.workload import WorkloadMeter
 from coeld.swarm.snapshot import Swarm
@@ -51,7 +50,7 @@ from coeld.swarm.update.holdings import Holdings
 from coeld.swarm.update.release import Rollout
 from coeld.swarm.update.switchover import Switchover
 from coeld.wire.copying import updated
-from coeld.wire.health import RelapseCause
+from coeld.wire.deaths import fatal_requests, suspected_requests
 from coeld.wire.offer import Offer, offer_for
 from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord
 from coeld.wire.rollout import Versions
@@ -76,10 +75,10 @@ class LoggedLayout(NamedTuple):
 class Placement:
     """Holds a model's state from the moment it is open until the engine closes it."""
 
-    def __init__(self, demand: ModelDemand, auction: Auction, relapses: Relapses) -> None:
+    def __init__(self, demand: ModelDemand, auction: Auction) -> None:
         self.demand, self.auction = demand, auction
         self.switchover = Switchover(left_out)
-        self.holdings = Holdings(demand, partial(relapses.add, RelapseCause.LOAD))
+        self.holdings = Holdings(demand)
         self.table = RouteTable(demand.model, None)
         self.table_at = -NEVER
         self.decode_meter = DecodeMeter()
@@ -178,6 +177,10 @@ class Slot:
     @property
     def lacks_memory(self) -> bool:
         return bool(self.placement and self.placement.table.missing_bytes)
+
+    @property
+    def computes_nan(self) -> bool:
+        return any(offer.model.computes_nan for offer in self.offers())
 
     @property
     def is_ready_for_test(self) -> bool:
@@ -359,8 +362,8 @@ class Slot:
                 self.advertise(updated(self.record, opening=False))
             case LotsLoaded(lots) if self.placement:
                 self.placement.holdings.loaded(lots)
-            case LoadFailed(lots, why) if self.placement:
-                wait_s = self.placement.holdings.failed(lots, why, now)
+            case LoadFailed(lots, why, is_fetch) if self.placement:
+                wait_s = self.placement.holdings.failed(lots, why, now, is_fetch)
                 text = f"{len(lots)} experts could not be loaded ({why})"
                 self._out.append(Report(f"{text}: next attempt in {wait_s:.0f} s"))
             case WeightsChecked() if self.placement:
@@ -386,7 +389,10 @@ class Slot:
             case ProtectionReported(lacks_kv_copies, spill_fault, offloads):
                 new = updated(self.record, lacks_kv_copies=lacks_kv_copies, spill_fault=spill_fault)
                 self.advertise(updated(new, offloading=offloads), urgent=False)
+            case NanConfirmed():
+                self.advertise(updated(self.record, computes_nan=True))
             case Used():
+                self.advertise(updated(self.record, computes_nan=False))
                 self.rate_meter.count(event, now)
                 self._advertise_rates(now)
             case Answered():
@@ -416,7 +422,7 @@ class Slot:
         self.perception.advertise(me)
         if demand is None:
             return
-        self.placement = Placement(demand, Auction(now + self.join_s), self.perception.relapses)
+        self.placement = Placement(demand, Auction(now + self.join_s))
         self._model_name = demand.name
         versions = self.rollout.versions
         self.advertise(updated(self.record, hash=demand.model, opening=False, versions=versions))
@@ -458,6 +464,7 @@ def _route_table(state: Placement, swarm: Swarm) -> RouteTable:
     }
     budget_bytes = max(1, swarm.me.budget_bytes) if swarm.me.device.offload_bytes else 0
     drafting = state.demand.last_layer(state.holdings.draft_head)
+    deaths = [offer.device.relapses.deaths for offer in swarm.present]
     return RouteTable(
         state.demand.model,
         state.switchover.layout,
@@ -473,6 +480,8 @@ def _route_table(state: Placement, swarm: Swarm) -> RouteTable:
         late=swarm.late - state.switchover.failover.absent,
         slow=state.switchover.failover.slow,
         works=changed_works(swarm, layout) if (layout := state.switchover.layout) else {},
+        fatal_requests=frozenset(fatal_requests(deaths)),
+        suspected_requests=suspected_requests(deaths),
     )
 
 

@@ -63,8 +63,13 @@ class Swarm:
 
     @cached_property
     def untested(self) -> frozenset[NodeId]:
-        """Return the devices that get no work until they have passed a test."""
+        """Return the devices that get no work that others can do, until they pass a test."""
         return frozenset(n for n, offer in self.records.items() if offer.device.relapses.untested)
+
+    @cached_property
+    def wrong(self) -> frozenset[NodeId]:
+        """Return those of them that get no work even if no other device can do it."""
+        return frozenset(n for n in self.untested if self.records[n].device.relapses.is_wrong)
 
     @cached_property
     def opening(self) -> bool:

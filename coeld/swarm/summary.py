@@ -103,7 +103,7 @@ def why_idle(swarm: Swarm, layout: Layout, node: NodeId) -> str:
     """Explain why a device that has the model open has no primary block."""
     offer = swarm.records[node]
     standby = "; standby" if node in layout.devices else ""
-    if offer.device.relapses.barred:
+    if offer.device.relapses.unplaced:
         return "keeps failing"
     if offer.model.failing or offer.device.sparing:
         return "cannot load weights" if offer.model.failing else "paused"

@@ -12,6 +12,7 @@ from typing import Annotated, Final, NamedTuple
 from msgspec import Meta, Struct
 
 from coeld.ids import NodeId
+from coeld.wire.deaths import Deaths
 
 PING_S: Final = 0.1
 """Pings begin after this much waiting, and are this far apart."""
@@ -66,7 +67,7 @@ EXCLUSIONS: Final = {
     Condition.WRONG: Exclusion(60, 60),  # normally the device takes it over long before
     Condition.HUNG: Exclusion(math.inf, math.inf),
     Condition.PAUSED: Exclusion(0, 0),
-    Condition.CRASHED: Exclusion(math.inf, math.inf),
+    Condition.CRASHED: Exclusion(0, math.inf),  # the route table says whether it computes
 }
 GOSSIPED: Final = {
     Condition.WRONG: "it has computed wrong results",
@@ -81,11 +82,17 @@ class RelapseCause(StrEnum):
     WRONG = "wrong"
     DIED = "died"
     HUNG = "hung"
-    LOAD = "load"
-    SLOW = "slow"
 
 
+BACKOFF_STEPS: Final = 4
 RELAPSES_MAX: Final = 7
+"""A backoff stops growing at 16 minutes, or after wrong results at 17 hours."""
+GOOD_SERVICE_S: Final = 3600.0
+
+
+def backoff_s(count: int, count_max: int = BACKOFF_STEPS) -> float:
+    """Return the wait after a fault has occurred `count` times: 0, 1, 4, 16 minutes and so on."""
+    return 60.0 * 4.0 ** (min(count, count_max) - 2) if count > 1 else 0.0
 
 
 class RelapseRecord(Struct, frozen=True, array_like=True):
@@ -96,8 +103,15 @@ class RelapseRecord(Struct, frozen=True, array_like=True):
     """This is the RelapseCause of the latest."""
     untested: bool = False
     """It gets no work that others can do, until it passes a test."""
-    barred: bool = False
-    """That test is not due yet, so placement takes the device only if it cannot do without."""
+    unplaced: bool = False
+    """Placement takes it only if it cannot do without."""
+    deaths: Deaths = ()
+    keeps_slowing: bool = False
+    """It is slow again, and no other program is the cause. That is no relapse, only displayed."""
+
+    @property
+    def is_wrong(self) -> bool:
+        return self.untested and self.cause == RelapseCause.WRONG
 
 
 NO_RELAPSES: Final = RelapseRecord()

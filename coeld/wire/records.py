@@ -183,6 +183,8 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     spill_fault: SpillFault = ""
     offloading: bool = False
     """It reads experts from disk because they exceed its memory. Both are only displayed."""
+    computes_nan: bool = False
+    """Several devices have computed NaN for the last request that this one has received."""
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""

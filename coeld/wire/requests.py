@@ -12,6 +12,7 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct, field
 
+from coeld.wire.deaths import Uint32
 from coeld.wire.defaults import Effort as Effort
 from coeld.wire.fair_queue import NO_TICKET, Ticket
 
@@ -99,6 +100,8 @@ class Relayed(Struct, frozen=True, kw_only=True):
     """A template prints the date in this time zone."""
     prompt_crc: int | None = None
     """The prompt of the earlier coordinator had this checksum."""
+    trace_id: Uint32 = 0
+    """See coeld.wire.deaths."""
 
 
 class GenerationRequest(Struct, frozen=True, kw_only=True):
@@ -202,7 +205,7 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     """Refuse the request instead of ignoring a field or omitting an attachment."""
     ticket: Ticket = NO_TICKET
     relayed: Relayed | None = None
-    """This is set if another member could continue the answer: see coeld.agent.forwarding."""
+    """This lets another engine continue the answer: see coeld.agent.forwarding."""
 
     @property
     def fills_middle(self) -> bool:

@@ -52,6 +52,9 @@ class RouteTable(Struct, frozen=True):
     """These absent holders could compute, but requests end sooner without them."""
     works: Mapping[NodeId, int] = {}
     """These speeds replace the layout's `Participant.work`."""
+    fatal_requests: frozenset[int] = frozenset()
+    suspected_requests: Mapping[int, int] = {}
+    """coeld.wire.deaths explains these two."""
 
     @property
     def requantized(self) -> tuple[int, ...]:

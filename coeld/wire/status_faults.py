@@ -42,24 +42,23 @@ REPEATED: Final = {
         "The engine of {} keeps hanging.",
         f"If `dmesg` there shows errors of the card or disk, replace it. {RETEST}",
     ),
-    RelapseCause.SLOW: DeviceFault(
-        "The processor of {} keeps slowing down.", "Check the cooling and the power supply there."
-    ),
 }
-"""A load that keeps failing has its own verdict."""
+SLOWING: Final = DeviceFault(
+    "The processor of {} keeps slowing down.", "Check the cooling and the power supply there."
+)
 
 
 def device_faults(status: DaemonStatus) -> Iterator[tuple[DeviceFault, Sequence[MemberStatus]]]:
     """Yield each kind of fault with the running devices that have it, the repeated ones first."""
     faults = {one.node: _fault(one, status) for one in status.node.members if one.is_present}
-    for fault in *REPEATED.values(), *ONCE.values():
+    for fault in *REPEATED.values(), *ONCE.values(), SLOWING:
         if devices := [one for one in status.node.members if faults.get(one.node) == fault]:
             yield fault, devices
 
 
 def _fault(device: MemberStatus, status: DaemonStatus) -> DeviceFault | None:
-    is_slow = device.relapse_cause == RelapseCause.SLOW and device.speed_percent < 100
-    if device.relapses > 1 and (device.untested or (is_slow and not device.busy)):
+    if device.relapses > 1 and device.untested:
         return next((f for cause, f in REPEATED.items() if cause == device.relapse_cause), None)
     conditions = {row.condition for row in status.health if row.node == device.node}
-    return next((fault for condition, fault in ONCE.items() if condition in conditions), None)
+    faults = (fault for condition, fault in ONCE.items() if condition in conditions)
+    return next(faults, SLOWING if device.keeps_slowing else None)

@@ -56,7 +56,10 @@ class MemberStatus(Struct, kw_only=True):
     relapses: int = 0
     relapse_cause: str = ""
     untested: bool = False
-    """These three are of its `RelapseRecord`."""
+    keeps_slowing: bool = False
+    """These four are of its `RelapseRecord`."""
+    computes_nan: bool = False
+    """See `ModelRecord`."""
     lacks_kv_memory: bool = False
     requests_max: int = 0
     celsius: int = 0
@@ -163,6 +166,8 @@ class RoutesStatus(Struct, kw_only=True):
     """If the layout has replicas, each of these devices answers with the whole model."""
     left_out: list[NodeId] = []
     """These holders do not compute, because they would only slow the others down."""
+    blocked_by: list[NodeId] = []
+    """These devices hang or await a test, and the standbys cannot replace them."""
     tuned_for: WorkloadStatus | None = None
     """The layout was chosen for this workload."""
     workload: WorkloadStatus | None = None

@@ -3,6 +3,8 @@
     hang    its scheduler sleeps, while it still answers pings
     spin    each pass computes for ever, in C and without the GIL
     die     it is killed in each pass
+    crash   it aborts when it samples the fifth token of a request with CRASH_SEED, and in each pass
+            that has CRASH_TOKENS
     nan     its embeddings are NaN
     wrong   its checksums differ from those of the other ranks
     board   each token of a pass takes 30 ms longer
@@ -16,6 +18,7 @@ in the health table.
 
 import json
 import os
+import resource
 import signal
 import sys
 import time
@@ -23,6 +26,7 @@ import zlib
 from pathlib import Path
 
 SITECUSTOMIZE = "import runpy\n\nrunpy.run_path({source!r})['install']({folder!r})\n"
+CRASH_SEED, CRASH_TOKENS = 666, [66] * 6
 SLOW_S = 0.05
 BOARD_TOKEN_S = 0.03
 
@@ -84,6 +88,7 @@ def install(name: str) -> None:
     embed = Runner.embed
     Runner.embed = lambda *a: embed(*a) * float("nan") if (folder / "nan").exists() else embed(*a)
     before(Request, "open", count)
+    before(Request, "consume", lambda request, *_: _disturb_sampling(folder, request))
     before(Peer, "__init__", lambda *_: record("connected", "engine"))
     gather = Mesh.gather_results
     Mesh.gather_results = lambda mesh, checksum, *rest: gather(
@@ -91,11 +96,25 @@ def install(name: str) -> None:
     )
 
 
+def _crash(folder: Path) -> None:
+    if (folder / "crash").exists():
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        os.abort()
+
+
+def _disturb_sampling(folder: Path, request) -> None:
+    if request.sampler.sampling.seed == CRASH_SEED and request.generated >= 4:
+        _crash(folder)
+
+
 def _disturb_pass(folder: Path, batch) -> None:
+    from coeld.engine.model.batch import TOKEN_MASK
     from coeld.engine.model.progress import PROGRESS
 
     while (folder / "spin").exists():
         zlib.crc32(bytes(1 << 22))
+    if any([key & TOKEN_MASK for key in each.keys[-6:]] == CRASH_TOKENS for each in batch.segments):
+        _crash(folder)
     if (folder / "die").exists():
         os.kill(os.getpid(), signal.SIGKILL)
     if (folder / "board").exists():

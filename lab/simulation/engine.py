@@ -1,6 +1,7 @@
 """Simulates an engine's passes and pings. Its health table, router, counters and queue are real."""
 
 import asyncio
+import itertools
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -9,24 +10,27 @@ from types import SimpleNamespace
 
 from coeld.engine.model.progress import StepCounter
 from coeld.engine.parallel.router import Router
-from coeld.engine.parallel.transport.board import RouteBoard
+from coeld.engine.parallel.transport.board import RouteBoard, not_covered
 from coeld.engine.parallel.transport.client import DOUBT_S, PING_IDLE_S
 from coeld.errors import (
     CoeldError,
     Diverged,
+    FatalRequest,
     NotCovered,
     PeerError,
     PeerGone,
+    PeerRefused,
     PeerSlow,
     WrongResult,
 )
 from coeld.ids import NodeId
 from coeld.swarm.sim.device import SimDevice
+from coeld.wire.deaths import Death, WorkItem
 from coeld.wire.fair_queue import FairQueue
 from coeld.wire.health import DISK_STALL_S, PING_S, STEP_S_MAX, Condition, HealthTable
 from coeld.wire.ipc import commands, events
 from coeld.wire.ipc.failure import Failure
-from coeld.wire.layout import ranks
+from coeld.wire.layout import ranks, shares
 from coeld.wire.requests import (
     Admitted,
     Done,
@@ -41,6 +45,10 @@ from lab.simulation.virtual_loop import Process
 TOKEN_S = 0.1
 REQUESTS_MAX = 4
 PATIENCE_S = 10.0
+FATAL_TOKEN = 5
+KILLS_COORDINATOR, KILLS_RANKS = "crash the sampler", "crash the kernels"
+"""A request with one of these prompts kills engines at FATAL_TOKEN."""
+ATTEMPTS = itertools.count(1)
 
 
 def next_token(prompt: object, tokens: Sequence[int]) -> int:
@@ -53,6 +61,14 @@ class _Request:
     id: str
     ask: GenerationRequest
     tokens: list[int]
+    attempt: int = 0
+
+    def work(self, in_pass: bool) -> WorkItem:
+        at = len(self.tokens)
+        return WorkItem(self.ask.relayed.trace_id, self.attempt, at, at + 1, in_pass)
+
+    def kills(self, how: str) -> bool:
+        return (self.ask.prompt, len(self.tokens)) == (how, FATAL_TOKEN)
 
 
 @dataclass
@@ -78,7 +94,7 @@ class SimEngine:
         deadline_s: float,
         send: Callable[[events.EngineEvent], None],
         faults: Faults,
-        on_death: Callable[[], None],
+        on_death: Callable[[Death], None],
     ) -> None:
         self._world, self._device, self._engines, self._send = world, device, engines, send
         self.process = Process()
@@ -99,6 +115,8 @@ class SimEngine:
         match command:
             case commands.Ping():
                 self._send(events.Pong(steps=tuple(step.report() for step in self._steps)))
+            case commands.KeepWaiting():
+                self._worked_s = self._world.now
             case commands.RunSelfTest():
                 self.process.spawn(self._test())
             case commands.SetHealth(finding):
@@ -106,7 +124,11 @@ class SimEngine:
             case commands.WatchPeer(node=node, is_overdue=True):
                 self._want_pings([node, *self._engines])
             case commands.Generate(id=ident, ask=ask):
-                request = _Request(ident, ask, [*(ask.relayed.tokens if ask.relayed else ())])
+                request = _Request(ident, ask, [*ask.relayed.tokens])
+                table = self._device.table
+                if table and table.missing_bytes and not ask.ticket.has_begun:
+                    self._reply(request, Failure.of(not_covered(table.missing_bytes)))
+                    return
                 self._requests[ident] = request
                 self._waiting.add(request, ask.ticket)
                 self._reply(request, Admitted(1))
@@ -153,7 +175,7 @@ class SimEngine:
             self._board.pin(self._device.table)
 
     async def _schedule(self) -> None:
-        worked_s = self._world.now
+        self._worked_s = self._world.now
         while True:
             await asyncio.sleep(TOKEN_S)
             self._follow_table()
@@ -163,61 +185,86 @@ class SimEngine:
             if why := self._router.own_wrong_result():
                 self._fail(WrongResult(why))
             try:
-                nodes = await self._pass(is_test=False) if self._active else []
-                for request in [*self._active] if nodes else ():
+                batch = self._batch()
+                nodes = await self._pass(batch) if batch else []
+                for request in filter(self._active.__contains__, batch):
+                    if request.kills(KILLS_COORDINATOR):
+                        await self._die((request.work(in_pass=False),))
                     self._emit(request, nodes)
-                worked_s = self._world.now
+                self._worked_s = self._world.now
             except Diverged as error:
                 if not self._router.exclude(error):
                     self._fail(WrongResult(str(error)))
             except PeerError as error:
                 self._router.failed(error)
-                if self._router.waits_for_hung(self._router.route()):
-                    worked_s = self._world.now
-                if self._world.now - worked_s > PATIENCE_S:
+                if self._router.waits_for_hung():
+                    self._worked_s = self._world.now
+                if self._world.now - self._worked_s > PATIENCE_S:
                     self._fail(NotCovered(str(error)))
+
+    def _batch(self) -> list[_Request]:
+        table, suspected = self._device.table, []
+        for request in [*self._active] if table else ():
+            request.attempt, trace_id = next(ATTEMPTS), request.ask.relayed.trace_id
+            if trace_id in table.fatal_requests:
+                self._fail(FatalRequest(), request)
+            elif len(request.tokens) < table.suspected_requests.get(trace_id, 0):
+                suspected.append(request)
+        return suspected[:1] or [*self._active]
+
+    async def _die(self, work: Death) -> None:
+        self._on_death(work)
+        await asyncio.sleep(0)
 
     async def _test(self) -> None:
         self._follow_table()
         passed = None
         try:
-            passed = bool(await self._pass(is_test=True))
+            passed = bool(await self._pass([]))
         except Diverged as error:
             passed = None if self._router.exclude(error) else False
         except PeerError as error:
             self._router.failed(error)
         self._send(events.SelfTestEnded(passed))
 
-    async def _pass(self, is_test: bool) -> list[NodeId]:
-        """Return the devices that have computed it."""
-        await self._compute(is_test)
+    async def _pass(self, batch: Sequence[_Request]) -> list[NodeId]:
+        """Return the devices that have computed it. An empty batch stands for a test."""
         is_whole = self._device.warm == self._world.demand.all_lots
         self._held.whole = range(self._world.demand.layers * is_whole)
-        self._held.bits, self._router.is_testing = self._device.serving, is_test
+        self._held.bits, self._router.is_testing = self._device.serving, not batch
         route, self._router.is_testing = self._router.route(), False
         self._router.check(route)
         nodes = [node for stage in route.stages for node in ranks(stage)]
-        await self._await_ranks([node for node in nodes if node != self._device.id], is_test)
+        blocks = (block for stage in route.stages for block in stage)
+        for node, lots in shares(blocks, self._world.demand.experts).items():
+            if self._engines[node].process.is_alive and lots & ~self._world.devices[node].serving:
+                raise PeerRefused("its experts are not loaded")
+        await self._await_ranks([node for node in nodes if node != self._device.id], batch)
         if wrong := [node for node in nodes if self._engines[node].faults.miscomputes]:
             raise Diverged("it has diverged", wrong[0] if 2 * len(wrong) < len(nodes) else None)
         return nodes
 
-    async def _compute(self, is_test: bool) -> None:
-        if self.faults.dies or (self.faults.dies_in_answers and not is_test):
-            self._on_death()
-            await asyncio.sleep(0)
+    async def _compute(self, batch: Sequence[_Request]) -> None:
+        is_fatal = any(request.kills(KILLS_RANKS) for request in batch)
+        if self.faults.dies or (self.faults.dies_in_answers and batch) or is_fatal:
+            await self._die(tuple(request.work(in_pass=True) for request in batch))
         with self._step() as step:
             while self.faults.hangs or self.faults.disk_stalls:
                 step.wait_limits_s = [] if self.faults.hangs else [DISK_STALL_S]
                 await asyncio.sleep(TOKEN_S)
 
-    async def _await_ranks(self, nodes: Sequence[NodeId], is_test: bool) -> None:
+    async def _await_ranks(self, nodes: Sequence[NodeId], batch: Sequence[_Request]) -> None:
         engines, waited_s = {node: self._engines[node] for node in nodes}, 0.0
+        for node, engine in engines.items():
+            if not engine.process.is_alive and self._reaches(node):
+                raise PeerGone("connection refused", node)
+        is_fatal = any(request.kills(KILLS_RANKS) for request in batch)
         passes = {
-            node: engine.process.spawn(engine._compute(is_test))
+            node: engine.process.spawn(engine._compute(batch))
             for node, engine in engines.items()
-            if engine.process.is_alive and engine.faults != Faults()
+            if engine.process.is_alive and (engine.faults != Faults() or is_fatal)
         }
+        await self._compute(batch)
         with self._step() as step:
             while True:
                 await asyncio.sleep(0)
@@ -240,8 +287,7 @@ class SimEngine:
         if len(request.tokens) < request.ask.max_tokens:
             request.tokens.append(token := next_token(request.ask.prompt, request.tokens))
             self._reply(request, TextDelta(f"{token} "))
-            if request.ask.relayed:
-                self._reply(request, TokensSent((token,)))
+            self._reply(request, TokensSent((token,)))
             return
         self._remove(request)
         counts = {"prompt_tokens": 1, "cached_tokens": 0, "completion_tokens": len(request.tokens)}
@@ -251,8 +297,8 @@ class SimEngine:
             request, Done(finish_reason="length", devices=(*nodes,), **counts, **unused, **times)
         )
 
-    def _fail(self, error: CoeldError) -> None:
-        for request in [*self._active]:
+    def _fail(self, error: CoeldError, *requests: _Request) -> None:
+        for request in requests or [*self._active]:
             self._remove(request)
             self._reply(request, Failure.of(error))
 

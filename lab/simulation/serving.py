@@ -23,12 +23,13 @@ from coeld.agent.forwarding.window import RequestWindow
 from coeld.errors import CoeldError, FetchFailed
 from coeld.ids import NodeId
 from coeld.settings.engine import EngineSettings
-from coeld.swarm.events import BeginTest, Effect, SaveRelapses
+from coeld.swarm.events import BeginTest, Effect, LoadProgress, SaveRelapses
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim.device import SimDevice, SimStalls, Spec
 from coeld.swarm.sim.world import MODEL
+from coeld.wire.deaths import Death
 from coeld.wire.fair_queue import Ticket
-from coeld.wire.health import NO_RELAPSES, STEP_S_MAX, Finding, RelapseRecord
+from coeld.wire.health import STEP_S_MAX, Condition, Finding, RelapseRecord
 from coeld.wire.ipc.commands import EngineCommand, SetHealth
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.requests import Admitted, Done, GenerationRequest, TextDelta
@@ -38,6 +39,8 @@ from lab.simulation.virtual_loop import Process, VirtualLoop
 
 DEMAND = replace(MODEL, layers=12, top_k=2, lot_bytes=40_000_000, hidden=256).carrying()
 ENGINE_START_S = 2.0
+ANSWER_S_MAX = 40.0
+"""This is enough for restarts and tests, and less than the shortest bar."""
 NO_SOCKET = socket.socket()
 NO_SOCKET.close()
 
@@ -91,7 +94,8 @@ class Member:
         self._client = client = _EngineClient(options, partial(world.after, 0, world.feed, device))
         self.faults = swarm.faults[self.id]
         self.engine_deaths = 0
-        device.node.perception.relapses.restore(swarm.saved_relapses.get(self.id, NO_RELAPSES))
+        if saved := swarm.saved_relapses.get(self.id):
+            device.node.perception.relapses.restore(saved.record, saved.counted_at)
         self.health = device.node.health = client.health
         self.health.clock, merge = lambda: world.now, self.health.merge
         self.health.merge = lambda finding: (swarm.findings.append(finding), merge(finding))
@@ -108,12 +112,17 @@ class Member:
         self.agent.spawn(self._forwarder.members.run())
         self.agent.spawn(self._watch_engine())
 
-    def ask(self, tokens: int, client: str = "") -> Answer:
-        ticket, prompt = Ticket(client, len(self._swarm.answers)), str(len(self._swarm.answers))
+    def ask(self, tokens: int, client: str = "", prompt: str = "") -> Answer:
+        number = len(self._swarm.answers)
+        ticket, prompt = Ticket(client, number), prompt or str(number)
         answer = Answer(self, GenerationRequest(prompt=prompt, max_tokens=tokens, ticket=ticket))
         answer.task = self.agent.spawn(self._answer(answer))
         self._swarm.answers.append(answer)
         return answer
+
+    @property
+    def relapses(self) -> RelapseRecord:
+        return self.device.node.perception.me.relapses
 
     def stall_agent(self, for_s: float) -> None:
         world = self._swarm.world
@@ -125,10 +134,10 @@ class Member:
         self.engine.process.kill()
         self._swarm.world.crash(self.device)
 
-    def kill_engine(self) -> None:
+    def kill_engine(self, work: Death = ()) -> None:
         if self.engine.process.is_alive:
             self.engine.process.kill()
-            self.agent.spawn(self._restart_engine())
+            self.agent.spawn(self._restart_engine(work))
 
     def _start_engine(self) -> None:
         swarm, client = self._swarm, self._client
@@ -147,10 +156,10 @@ class Member:
         for finding in self.health.current():
             client._send(SetHealth(finding))
 
-    async def _restart_engine(self) -> None:
+    async def _restart_engine(self, work: Death) -> None:
         self.engine_deaths += 1
         self._swarm.world._empty(self.device)
-        self._client._gone()
+        self._client._gone(work)
         await asyncio.sleep(RESTART_S[0] + ENGINE_START_S)
         self._start_engine()
         self._swarm.world.start_engine(self.device, self.device.life)
@@ -166,6 +175,8 @@ class Member:
         try:
             with self._window.queued(answer.ask.ticket) as turn:
                 await turn.wait()
+                while not self.device.node.slots[0].ready:  # noqa: ASYNC110 (as in the queue)
+                    await asyncio.sleep(STEP_S_MAX)
                 async for event in events:
                     if not isinstance(event, Admitted):
                         self._window.leave(turn)
@@ -239,9 +250,12 @@ class _Connection:
 class ServingSwarm:
     """Holds one tensor-parallel group, with a device for each call deadline."""
 
-    def __init__(self, seed: int, deadlines_ms: Sequence[int], layers: int = 10) -> None:
+    def __init__(
+        self, seed: int, deadlines_ms: Sequence[int], layers: float = 10, offloads: bool = False
+    ) -> None:
         """Each device has memory for so many of the 12 `layers`."""
-        spec = Spec(DEMAND.trunk_bytes + layers * DEMAND.experts * DEMAND.lot_bytes, 4000, 5000)
+        budget_bytes = DEMAND.trunk_bytes + int(layers * DEMAND.experts * DEMAND.lot_bytes)
+        spec = Spec(budget_bytes, 4000, 5000, offload_bytes=10**11 * offloads)
         config = NodeConfig(requantize=False, spans=False)
         self.world = World(seed, [spec] * len(deadlines_ms), DEMAND, config)
         self._deadlines_ms = deadlines_ms
@@ -251,14 +265,16 @@ class ServingSwarm:
         self.findings: list[Finding] = []
         """Lists every change of any member's health table."""
         self.faults = {node: Faults() for node in self.world.devices}
-        self.saved_relapses: dict[NodeId, RelapseRecord] = {}
+        self.saved_relapses: dict[NodeId, SaveRelapses] = {}
         self.world.watchers.append(self._perform)
 
     def _perform(self, _world: World, device: SimDevice, effect: Effect) -> None:
         if isinstance(effect, BeginTest):
             self.members[device.id]._client.test(effect.slot)
         elif isinstance(effect, SaveRelapses):
-            self.saved_relapses[device.id] = effect.record
+            self.saved_relapses[device.id] = effect
+        elif isinstance(effect, LoadProgress):
+            self.members[device.id]._client.slots[0].perform(effect)
 
     def start(self, device: SimDevice, deadline_ms: int) -> None:
         self.world.start(device)
@@ -267,6 +283,33 @@ class ServingSwarm:
     async def finish(self, within_s: float = 120.0) -> None:
         _, left = await asyncio.wait([each.task for each in self.answers], timeout=within_s)
         assert not left, f"{len(left)} requests do not end"
+
+    def assert_all_answered(self) -> None:
+        for answer in self.answers:
+            assert (answer.error, answer.text) == (None, answer.expected), answer.error
+
+    def blamed(self) -> set[tuple[NodeId, Condition]]:
+        rows = (row for row in self.findings if row.why and row.condition is not Condition.LATE)
+        return {(row.node, row.condition) for row in rows}
+
+    async def assert_available(self) -> None:
+        """If the running devices without a fault can hold the model, each answers a request."""
+        running = (member for member in self.members.values() if member.agent.is_alive)
+        sound = [member for member in running if member.faults == Faults()]
+        specs = [member.device.spec for member in sound]
+        rooms = [
+            DEMAND.servable_bytes(s.budget_bytes - DEMAND.trunk_bytes, s.offload_bytes)
+            for s in specs
+        ]
+        if DEMAND.missing_bytes(rooms):
+            return
+        answers = [member.ask(3) for member in sound]
+        await asyncio.wait([each.task for each in answers], timeout=ANSWER_S_MAX)
+        for answer in answers:
+            states = [
+                (m.name, m.faults, m.relapses) for m in self.members.values() if m.device.node
+            ]
+            assert answer.text == answer.expected, (answer.entry.name, answer.error, states)
 
     async def roles(self) -> list[Member]:
         """Ask every member, check that all agree, and return them with the coordinator first."""
@@ -291,3 +334,7 @@ class ServingSwarm:
         ):
             runner.run(main())
             assert not errors, errors
+
+
+def run(scene: Callable[[ServingSwarm], Awaitable[None]], count: int = 3, **fleet: Any) -> None:
+    ServingSwarm(0, [1000] * count, **fleet).run(scene)

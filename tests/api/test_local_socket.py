@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from coeld.agent.forwarding.forwarder import RESTARTS_MAX
 from lab.daemons.agents import UnixConnection, running, serving
 from lab.daemons.driver import free_ports
 from tests.fakes.agents import Device
@@ -222,16 +223,16 @@ def test_bytes_that_are_no_http_harm_nobody(device: Device) -> None:
     assert device.request("GET", "/healthz")[1] == {"ok": True, "model": True}
 
 
-def test_an_engine_that_dies_or_babbles_fails_its_answers_and_comes_back(tmp_path: Path) -> None:
+@pytest.mark.parametrize("fault", ["crash", "babble"])
+def test_an_answer_fails_if_its_engine_keeps_dying_for_no_known_reason(tmp_path, fault) -> None:
     install(tmp_path / "store")
     one = Device(tmp_path / "one", tmp_path / "store")
     with running(one):
         one.wait(serving)
-        for restarts, fault in enumerate(("crash", "babble"), 1):
-            status, answer = one.request("POST", "/v1/chat/completions", chat(fault))
-            assert (status, answer["error"]["code"]) == (503, "engine_gone")
-            one.wait(lambda now, n=restarts: serving(now) and now["engine"]["restarts"] == n)
-        assert coeld(one, "status").stdout.startswith("degraded: The engine of one keeps dying.")
+        status, answer = one.request("POST", "/v1/chat/completions", chat(fault))
+        assert (status, answer["error"]["code"]) == (503, "engine_gone")
+        now = one.wait(lambda now: now["verdict"]["state"] == "ready")
+        assert now["engine"]["restarts"] == 1 + RESTARTS_MAX
 
 
 @pytest.mark.parametrize(

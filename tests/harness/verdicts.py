@@ -28,6 +28,6 @@ def verdict_of(changes: dict[str, Any]) -> Verdict:
         section = status
         for parent in parents:
             section = section[parent]
-        assert key in section or key == "avoided"
+        assert key in section or key in ("avoided", "blocked_by")
         section[key] = value
     return decide(typed(status), NOW)

@@ -193,8 +193,7 @@ def test_a_throttled_board_is_measured_before_it_is_believed(idle_speed, moves_m
             hot_s = world.now + 60
         live(world, slow, Pace(round(100 * speed.factor)), 4, step_s=4)
     assert 1 <= other.table.layout.generation - first <= moves_max
-    relapses = slow.node.perception.me.relapses
-    assert (relapses.cause, relapses.count > 1) == ("slow", idle_speed == 1)
+    assert not slow.node.perception.me.relapses.count
     assert idle_speed == 1 or slow.node.perception.me.pace.percent == 40
 
 

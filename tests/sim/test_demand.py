@@ -10,6 +10,7 @@ import pytest
 from coeld.swarm.deployment.triggers import DEBOUNCE_S
 from coeld.swarm.events import BackendChosen, SharedTableChanged, UnloadRequested
 from coeld.swarm.update.residency import WARM_S
+from tests.harness.seeds import seeds
 from tests.harness.simulated_demand import DemandWorld, model
 
 A, B, C, HUGE = model("a", 20), model("b", 20), model("c", 20), model("huge", 100)
@@ -254,9 +255,7 @@ def test_two_clients_of_two_models_are_both_served_without_thrashing(places, pau
     assert max(request.began - request.came for request in done) < 25
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(s, marks=pytest.mark.slow) for s in range(1, 20))]
-)
+@pytest.mark.parametrize("seed", seeds(range(20), quick=1))
 def test_every_request_is_answered_whatever_is_asked_and_lost(seed: int) -> None:
     rng = Random(seed)
     models = [model(name, rng.randint(3, 20)) for name in "abcde"]

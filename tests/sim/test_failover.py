@@ -6,26 +6,11 @@ from random import Random
 
 import pytest
 
-from coeld.wire.health import Condition
 from lab.simulation.engine import TOKEN_S
-from lab.simulation.serving import ServingSwarm
+from lab.simulation.serving import ServingSwarm, run
 from tests.harness.seeds import seeds
 
 DEADLINE_S = 1.0
-
-
-def run(scene, count: int = 3, layers: int = 10) -> None:
-    ServingSwarm(0, [1000] * count, layers).run(scene)
-
-
-def assert_all_answered(swarm) -> None:
-    for answer in swarm.answers:
-        assert (answer.error, answer.text) == (None, answer.expected)
-
-
-def blamed(swarm) -> set:
-    rows = (row for row in swarm.findings if row.why and row.condition is not Condition.LATE)
-    return {(row.node, row.condition) for row in rows}
 
 
 @pytest.mark.parametrize("role", [0, 1], ids=["coordinator", "rank"])
@@ -39,7 +24,7 @@ def test_a_faulty_device_is_replaced_and_named_at_every_member(role, fault, cond
         setattr(members[role].faults, fault, True)
         await swarm.finish()
         assert (await swarm.roles())[0] is not members[role]
-        assert_all_answered(swarm)
+        swarm.assert_all_answered()
         assert max(answer.pause_s for answer in swarm.answers[3:6]) < 15
         assert all([*each.health.having(condition)] == [members[role].id] for each in members)
         setattr(members[role].faults, fault, False)
@@ -60,7 +45,7 @@ def test_running_answers_keep_their_place_after_a_takeover() -> None:
         entry.stall_agent(0.8)  # so the others reach the successor first
         coordinator.kill()
         await swarm.finish()
-        assert_all_answered(swarm)
+        swarm.assert_all_answered()
         assert max(answer.pause_s for answer in running) < 0.8 + 4 * TOKEN_S
         assert max(answer.pause_s for answer in waiting) < 2 * TOKEN_S
 
@@ -75,9 +60,9 @@ def test_a_late_agent_does_not_cost_its_engines_rank(stall_s) -> None:
         await asyncio.sleep(1)
         coordinator.stall_agent(stall_s)
         await swarm.finish()
-        assert blamed(swarm) == ({(coordinator.id, "unreachable")} if stall_s > 3 else set())
+        assert swarm.blamed() == ({(coordinator.id, "unreachable")} if stall_s > 3 else set())
         assert await swarm.roles() == members
-        assert_all_answered(swarm)
+        swarm.assert_all_answered()
 
     run(scene)
 
@@ -89,7 +74,7 @@ def test_beats_follow_the_deadline_of_the_entry() -> None:
         for member in *[coordinator] * 4, entry:
             member.ask(50)
         await swarm.finish()
-        assert not blamed(swarm)
+        assert not swarm.blamed()
 
     run(scene)
 
@@ -102,9 +87,9 @@ def test_a_burst_with_loss_blames_nobody() -> None:
         await asyncio.sleep(8)
         asked_s, question = swarm.world.now, others[1].ask(1, "person")
         await swarm.finish()
-        assert_all_answered(swarm)
+        swarm.assert_all_answered()
         assert Counter(answer.done.coordinator for answer in batch) == {coordinator.name: 150}
-        assert not blamed(swarm)
+        assert not swarm.blamed()
         assert question.times_s[0] - asked_s < 6 * TOKEN_S < batch[-1].times_s[0] - asked_s
 
     run(scene)
@@ -119,7 +104,7 @@ def test_devices_that_are_cut_off_together_cost_one_deadline(with_coordinator) -
         await asyncio.sleep(1)
         swarm.world.split([[], [each.device for each in lost]])
         await swarm.finish()
-        assert_all_answered(swarm)
+        swarm.assert_all_answered()
         assert DEADLINE_S <= answer.pause_s < 1.5 * DEADLINE_S
 
     run(scene, count=4, layers=13)
@@ -174,7 +159,7 @@ async def recover(swarm) -> None:
     raise AssertionError([each.health.findings() for each in members])
 
 
-@pytest.mark.parametrize("seed", seeds(range(100), quick=2))
+@pytest.mark.parametrize("seed", seeds(range(100), quick=1))
 @pytest.mark.parametrize("at_once", [1, 2])
 def test_random_faults(seed: int, at_once: int) -> None:
     """One fault at a time costs no answer at a healthy member. Two may, but never its text. No
@@ -197,6 +182,8 @@ def test_random_faults(seed: int, at_once: int) -> None:
             for answer in answers:
                 assert answer.done or at_once > 1 or answer.entry in victims, answer.error
             swarm.world.network.loss = 0
+            await asyncio.sleep(8)  # gossip has found all devices again
+            await swarm.assert_available()
             await recover(swarm)
             assert {node for node, each in swarm.members.items() if each.engine_deaths} <= sick
             assert swarm.saved_relapses.keys() <= sick or at_once > 1

@@ -8,7 +8,7 @@ import pytest
 from coeld.swarm.deployment.triggers import GRACE_S, Trigger, triggers
 from coeld.wire.copying import updated
 from coeld.wire.health import RelapseCause, RelapseRecord
-from tests.sim.test_failover import assert_all_answered, blamed, run
+from lab.simulation.serving import run
 
 SLOW = pytest.mark.slow
 
@@ -21,10 +21,6 @@ async def keep_asking(swarm, entry, for_s: float, pause_s: float = 0.0) -> None:
         await asyncio.sleep(pause_s)
 
 
-def relapses(member):
-    return member.device.node.perception.me.relapses
-
-
 def takes_part(member, answer) -> bool:
     return member.name in answer.done.devices
 
@@ -34,12 +30,13 @@ def test_a_device_that_always_miscomputes_fails_its_tests_and_joins_no_answer(ro
     async def scene(swarm) -> None:
         members = await swarm.roles()
         faulty, entry = members[role], members[1]
+        generation = entry.device.table.layout.generation
         faulty.faults.miscomputes = True
         await keep_asking(swarm, entry, 100)
-        assert_all_answered(swarm)
+        swarm.assert_all_answered()
         assert not any(takes_part(faulty, answer) for answer in swarm.answers[4:])
-        assert (relapses(faulty).count, relapses(faulty).barred) == (3, True)
-        assert faulty.id not in {each.device for each in entry.device.table.layout.participants}
+        assert (faulty.relapses.count, faulty.relapses.is_wrong) == (3, True)
+        assert entry.device.table.layout.generation == generation, "short bars move no weights"
         assert swarm.saved_relapses.keys() == {faulty.id}
 
     run(scene, count=4)
@@ -59,38 +56,38 @@ def test_a_loss_opens_a_round_at_once_if_the_rest_needs_an_untested_device() -> 
     run(scene, count=4, layers=5)
 
 
-@pytest.mark.parametrize("is_repaired", [True, pytest.param(False, marks=SLOW)])
+@pytest.mark.parametrize("is_repaired", [True, False])
 def test_a_restarted_device_is_tested_at_once(is_repaired: bool) -> None:
     async def scene(swarm) -> None:
         _coordinator, entry, faulty, _fourth = await swarm.roles()
         faulty.faults.miscomputes = True
         await keep_asking(swarm, entry, 5)
         await asyncio.sleep(70)
-        assert relapses(faulty).count == 3
+        assert faulty.relapses.count == 3
         faulty.kill()
         faulty.faults.miscomputes = not is_repaired
         await asyncio.sleep(5)
         swarm.start(faulty.device, faulty.deadline_ms)
         await keep_asking(swarm, entry, 20)
         assert takes_part(faulty, swarm.answers[-1]) == is_repaired
-        assert relapses(faulty).count == (3 if is_repaired else 4)
-        assert_all_answered(swarm)
+        assert faulty.relapses.count == 3
+        swarm.assert_all_answered()
 
     run(scene, count=4)
 
 
 @pytest.mark.parametrize("for_s", [100, pytest.param(3600, marks=SLOW)])
-@pytest.mark.parametrize(("fault", "most"), [("dies", 1), ("dies_in_answers", 6)])
+@pytest.mark.parametrize(("fault", "most"), [("dies", 1), ("dies_in_answers", 7)])
 def test_an_engine_that_keeps_dying_interrupts_few_answers(fault, most, for_s) -> None:
     async def scene(swarm) -> None:
         coordinator, entry, faulty = await swarm.roles()
         setattr(faulty.faults, fault, True)
         await keep_asking(swarm, entry, for_s)
-        assert_all_answered(swarm)
+        swarm.assert_all_answered()
         lost = {row for row in swarm.findings if row.why and row.condition == "failed"}
         assert {row.node for row in lost} == {faulty.id}
         assert 1 <= len(lost) <= most
-        assert (relapses(faulty).cause, relapses(faulty).untested) == ("died", True)
+        assert (faulty.relapses.cause, faulty.relapses.untested) == ("died", True)
         assert not coordinator.engine_deaths
 
     run(scene)
@@ -107,8 +104,8 @@ def test_a_hung_engine_is_restarted_and_returns() -> None:
         await asyncio.sleep(15)
         assert await swarm.roles() == members
         assert takes_part(hung, swarm.answers[-1])
-        assert (relapses(hung).count, relapses(hung).cause) == (1, "hung")
-        assert_all_answered(swarm)
+        assert (hung.relapses.count, hung.relapses.cause) == (1, "hung")
+        swarm.assert_all_answered()
 
     run(scene)
 
@@ -129,10 +126,10 @@ def test_an_answer_outlasts_a_stall_of_all_engines(how: str, stall_s: float) -> 
         for member in members:
             member.faults.disk_stalls = member.faults.hangs = False
         await swarm.finish()
-        assert_all_answered(swarm)
+        swarm.assert_all_answered()
         assert not any(member.engine_deaths for member in members)
         assert not swarm.saved_relapses
-        assert how != "reads" or not blamed(swarm)
+        assert how != "reads" or not swarm.blamed()
 
     run(scene)
 
@@ -144,6 +141,6 @@ def test_a_stopped_engine_that_has_no_standby_is_waited_for() -> None:
         await asyncio.sleep(1)
         other.engine.process.stall(40)
         await swarm.finish()
-        assert_all_answered(swarm)
+        swarm.assert_all_answered()
 
     run(scene, count=2, layers=7)

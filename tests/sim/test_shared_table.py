@@ -14,6 +14,7 @@ from coeld.swarm.update.key_changes import excluded_by, with_removal
 from coeld.swarm.update.replication import with_rows
 from coeld.wire.demand import Installed, Release
 from coeld.wire.shared_table import ApiKeyRow, SharedTable, TokenRecord
+from tests.harness.seeds import seeds
 from tests.harness.simulated_table import TableWorld
 
 MODEL = Installed("m", Release(1, "5e" * 32), dimensions=8)
@@ -134,11 +135,7 @@ class Owner:
                 assert final.aliases[0].ticket >= alias.ticket
 
 
-def seeds(quick: int, slow: int) -> list:
-    return [*range(quick), *(pytest.param(n, marks=pytest.mark.slow) for n in range(quick, slow))]
-
-
-@pytest.mark.parametrize("seed", seeds(8, 200))
+@pytest.mark.parametrize("seed", seeds(range(200), quick=4))
 def test_confirmed_commands_hold_after_partitions_and_absences(swarm, seed: int) -> None:
     owner = Owner(swarm(seed, 5), seed)
     owner.play(30)

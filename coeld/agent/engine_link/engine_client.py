@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import os
 import signal
 import time
 from collections.abc import Callable, Mapping
@@ -37,6 +38,7 @@ from coeld.swarm.events import (
     Tick,
 )
 from coeld.swarm.perception.watchdog import CHECK_S, Watchdog
+from coeld.wire.deaths import LOG_BYTES, Death, unpack_work
 from coeld.wire.demand import SLOTS_MAX
 from coeld.wire.health import DISK_STALL_S, Condition, Finding, HealthTable, RelapseCause
 from coeld.wire.ipc import events
@@ -197,7 +199,9 @@ class EngineClient:
         pause_s = RESTART_S[0]
         while True:
             born = loop.time()
-            await self._live(first=self.restarts == 0)
+            with os.fdopen(os.memfd_create("work-log"), "r+b", buffering=0) as work_log:
+                work_log.truncate(LOG_BYTES)
+                await self._live(work_log.fileno(), first=self.restarts == 0)
             if loop.time() - born > YOUNG_S:
                 pause_s = RESTART_S[0]
             self.restarts += 1
@@ -205,10 +209,11 @@ class EngineClient:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, RESTART_S[1])
 
-    async def _live(self, first: bool) -> None:
+    async def _live(self, work_log_fd: int, first: bool) -> None:
         """Run one engine from its start to its end."""
+        options = msgspec.structs.replace(self._options, work_log_fd=work_log_fd)
         process = await start(
-            lambda fd: [*self._command, *self._options.arguments(fd)], LINE_BYTES_MAX
+            lambda fd: [*self._command, *options.arguments(fd)], LINE_BYTES_MAX, work_log_fd
         )
         self._was_killed = False
         try:
@@ -232,7 +237,7 @@ class EngineClient:
             log.exception("the engine cannot start")
         finally:
             self._process = None
-            self._gone()
+            self._gone(unpack_work(os.pread(work_log_fd, LOG_BYTES, 0)))
             _log_exit(await process.stop(), self._was_killed)
 
     async def _watch(self, process: Child) -> None:
@@ -262,7 +267,7 @@ class EngineClient:
         self._send(Ping())
         return not why
 
-    def _gone(self) -> None:
+    def _gone(self, work: Death) -> None:
         """Fail all requests and notify the node, without waiting for the process to end."""
         text = (
             "the engine process died while it answered; a new one is being started. Ask again in a "
@@ -270,9 +275,11 @@ class EngineClient:
         )
         if _is_stopping():
             text = "this device was told to stop while it answered. Ask another one."
+        error = EngineGone(text)
+        error.nodes = None if _is_stopping() else (self.health.me,)
         for slot in self.slots:
-            slot.engine_gone(EngineGone(text))
-        self.embeddings.engine_gone(EngineGone(text))
+            slot.engine_gone(error)
+        self.embeddings.engine_gone(error)
         self._watchdog = Watchdog(self.health)
         for node in self.health.having(Condition.LATE):  # only that engine could have ended these
             self.health.clear(node, Condition.LATE)
@@ -280,7 +287,7 @@ class EngineClient:
         was_started, self._address = self._address, None
         if was_started:
             cause = RelapseCause.HUNG if self._was_killed else RelapseCause.DIED
-            self._emit(EngineStopped(None if _is_stopping() else cause))
+            self._emit(EngineStopped(None if _is_stopping() else cause, work))
 
     async def _expect_ready(self, process: Child) -> bool:
         """Return False if the engine was killed from outside, so that another one may start.

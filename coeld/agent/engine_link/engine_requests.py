@@ -22,8 +22,8 @@ from coeld.wire.ipc.events import FinalPayload, Payload, RequestOutput, Vector, 
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.requests import Embedded
 
-BUFFERED_EVENTS_MAX: Final = 1024
-"""This many events of one request may wait for a slow reader."""
+BUFFERED_EVENTS_MAX: Final = 2048
+"""This many events of one request may wait for a slow reader: two for each token."""
 
 SendCommand = Callable[[EngineCommand], None]
 

@@ -20,14 +20,19 @@ from coeld.agent.forwarding.continuation import Continuation
 from coeld.agent.forwarding.ledger import Ledger
 from coeld.agent.forwarding.members import Awaited, MemberCalls
 from coeld.agent.forwarding.protocol import ForwardedRequest, Frame
+from coeld.agent.forwarding.quarantine import Quarantine
 from coeld.agent.support.http_client import HttpPeer
+from coeld.diagnosis.advice import BROKEN_MODEL
 from coeld.errors import (
+    CoeldError,
     EngineGone,
     EngineHung,
+    FatalRequest,
     ModelError,
     NanOnOneDevice,
     NotCovered,
     PeerError,
+    Starting,
     Unavailable,
     Updating,
     WrongResult,
@@ -36,10 +41,11 @@ from coeld.ids import NodeId
 from coeld.settings.engine import EngineSettings
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.kv_bits import chosen_kv_bits
-from coeld.swarm.events import Used
+from coeld.swarm.events import NanConfirmed, Used
 from coeld.swarm.node import Node
 from coeld.swarm.summary import Prediction
-from coeld.wire.health import Condition, HealthTable
+from coeld.wire.deaths import ID_BITS, fatal_requests
+from coeld.wire.health import WAIT_S_MAX, Condition, HealthTable
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.stats import RequestCounts
 from coeld.wire.records import DeviceRecord
@@ -56,6 +62,11 @@ from coeld.wire.requests import (
 FAILURES_MAX: Final = 2
 """After so many coordinators have failed in a row, the entry answers: the request may be the
 cause."""
+RESTARTS_MAX: Final = 3
+"""A request waits so often in a row for engines to restart, each time for up to WAIT_S_MAX."""
+GOSSIP_S: Final = 0.5
+"""The news of an engine's death has normally arrived long before this time."""
+POLL_S: Final = 0.02
 REQUEUE_S: Final = 0.5
 """After a failure, a request that was only waiting lets the running answers resume first."""
 
@@ -68,8 +79,13 @@ class _Job:
     model: ModelDemand
     outline: RequestOutline
     on_assigned: Callable[[str], None]
-    failures: dict[NodeId, Exception] = field(default_factory=dict)
+    ask: GenerationRequest
+    can_forward: bool
+    trace_id: int = field(default_factory=lambda: secrets.randbits(ID_BITS))
+    failures: dict[NodeId, CoeldError] = field(default_factory=dict)
     """These coordinators have failed or declined since the last token."""
+    restarts: int = 0
+    """It has waited so often for engines since then."""
 
 
 class Forwarder:
@@ -90,6 +106,7 @@ class Forwarder:
         self.counts = RequestCounts()
         """Counts what the engine does not: relayed requests and their tokens."""
         self.chooser = Chooser(self.me, self.members, self.ledger)
+        self._quarantine = Quarantine()
         self._speeds: dict[int, tuple[object, dict[NodeId, Prediction]]] = {}
         """Holds the candidates of each slot, with the inputs that they were computed from."""
 
@@ -103,20 +120,19 @@ class Forwarder:
         first event, or "" for this device."""
         if client.model is None or client.serves is None:
             raise client.not_ready()
-        has_others = bool(self._node.perception.present()[1:])
+        self._quarantine.check(client.model.model, ask, self._health.clock())
+        has_others, pinned = bool(self._node.perception.present()[1:]), self._pinned(ask)
         outline = outline_of(ask) if has_others else RequestOutline(0, 0)
-        job = _Job(client, client.model, outline, on_assigned)
-        if has_others and protocol.can_carry(pinned := self._pinned(ask)):
-            limits = Relayed(
-                context_tokens=client.serves[1],
-                image_pixels_max=self._settings.image_pixels_max,
-                private_tag=secrets.randbits(PRIVATE_TAG_BITS),
-                utc_offset_s=time.localtime().tm_gmtoff,
-            )
-            events = self._relayed(job, Continuation(pinned, limits))
-        else:
-            events = self._attempt(job, self.me, ask, outline.prompt_tokens)
-        async with contextlib.aclosing(events):
+        can_forward = has_others and protocol.can_carry(pinned)
+        job = _Job(client, client.model, outline, on_assigned, ask, can_forward)
+        limits = Relayed(
+            context_tokens=client.serves[1],
+            image_pixels_max=self._settings.image_pixels_max,
+            private_tag=secrets.randbits(PRIVATE_TAG_BITS),
+            utc_offset_s=time.localtime().tm_gmtoff,
+            trace_id=job.trace_id,
+        )
+        async with contextlib.aclosing(self._relayed(job, Continuation(pinned, limits))) as events:
             async for event in events:
                 yield self._named(event) if isinstance(event, Done) else event
 
@@ -143,7 +159,8 @@ class Forwarder:
 
     def _candidates(self, job: _Job) -> dict[NodeId, Prediction]:
         is_uncovered = any(isinstance(error, NotCovered) for error in job.failures.values())
-        if len(job.failures) >= FAILURES_MAX or is_uncovered:
+        failures = sum(not _is_death(error) for error in job.failures.values())
+        if failures >= FAILURES_MAX or is_uncovered or not job.can_forward:
             return {}  # after NotCovered, each further attempt would wait for the experts again
         return self._coordinators(job.client.index, job.failures)
 
@@ -172,7 +189,9 @@ class Forwarder:
             chosen, tokens = await self.chooser.choose(choice)
             failure = job.failures.get(coordinator := chosen or self.me)
             if failure and not isinstance(failure, EngineHung):  # else it waits for its disk
-                raise failure
+                if not await self._await_restart(job):
+                    raise failure
+                continue
             ask = continuation.request(is_remote=coordinator != self.me)
             events = self._attempt(job, coordinator, ask, tokens)
             try:
@@ -181,20 +200,77 @@ class Forwarder:
                         if isinstance(event, TokensSent):
                             self.counts.tokens += len(event.tokens)
                             self._blame(job)
-                            job.failures.clear()
+                            job.failures, job.restarts = {}, 0
                         if shown := continuation.take(event, self._health.clock()):
                             self._count(job, shown, continuation)
                             yield shown
                 return
-            except (PeerError, Unavailable, WrongResult, ModelError) as exc:
-                if coordinator == self.me and not isinstance(exc, EngineGone | WrongResult):
-                    raise
-                name = self._node.perception.name_of(coordinator)
-                log.warning("%s: an answer continues without %s: %s", job.model.name, name, exc)
+            except (PeerError, Unavailable, WrongResult, ModelError, FatalRequest) as exc:
                 job.failures[coordinator] = exc.with_traceback(None)
+                await self._check_cause(job, coordinator, exc)
+                if coordinator != self.me or isinstance(exc, EngineGone | WrongResult):
+                    name = self._node.perception.name_of(coordinator)
+                    log.warning("%s: an answer continues without %s: %s", job.model.name, name, exc)
+                elif not (isinstance(exc, NotCovered | Starting) and self._is_recovering(job)):
+                    raise
                 continuation.interrupted(coordinator)
             if continuation.was_waiting:
                 await asyncio.sleep(REQUEUE_S)
+
+    async def _check_cause(self, job: _Job, coordinator: NodeId, error: CoeldError) -> None:
+        """Raise if the request or the model is the cause, since another attempt would fail too."""
+        present = self._node.perception.present
+
+        def fatal() -> dict[int, bool]:
+            return fatal_requests(record.relapses.deaths for record in present())
+
+        def is_known_dead() -> bool:
+            return not any(each.data_port for each in present() if each.origin == coordinator)
+
+        if _is_death(error):
+            await self._wait(is_known_dead, GOSSIP_S)
+        elif isinstance(error, FatalRequest):
+            await self._wait(lambda: job.trace_id in fatal(), GOSSIP_S)
+        if fatal().get(job.trace_id):
+            self._quarantine.add(job.model.model, job.ask, self._health.clock())
+        if job.trace_id in fatal() or isinstance(error, FatalRequest):
+            raise FatalRequest
+        wrong = (each for each in job.failures.values() if isinstance(each, WrongResult))
+        if len(nodes := {node for each in wrong for node in each.nodes or ()}) > 1:
+            job.client.emit(NanConfirmed())
+            names = " and ".join(sorted(map(self._node.perception.name_of, nodes)))
+            cause = f"it has computed NaN or infinity on {names}"
+            raise WrongResult(f"{job.model.name} is broken: {cause}. {BROKEN_MODEL}")
+
+    def _is_recovering(self, job: _Job) -> bool:
+        """Return whether an engine has died, and the request may succeed once it is back."""
+        records = (record.relapses for record in self._node.perception.present())
+        awaits_test = any(each.untested and not each.is_wrong for each in records)
+        return awaits_test and not job.client.failed
+
+    async def _await_restart(self, job: _Job) -> bool:
+        """Wait until the model is served again, and return whether to make another attempt."""
+
+        def is_served() -> bool:
+            slot = self._node.slots[job.client.index]
+            is_wrong = self.me in self._health.having(Condition.WRONG)
+            has_coordinator = not is_wrong or bool(self._coordinators(slot.index, ()))
+            return has_coordinator and slot.ready and not slot.lacks_memory
+
+        has_died = any(map(_is_death, job.failures.values()))
+        if job.restarts >= RESTARTS_MAX or not (has_died or self._is_recovering(job)):
+            return False
+        job.failures, job.restarts = {}, job.restarts + 1
+        await asyncio.sleep(GOSSIP_S)
+        return await self._wait(lambda: is_served() or not self._is_recovering(job), WAIT_S_MAX)
+
+    async def _wait(self, holds: Callable[[], bool], within_s: float) -> bool:
+        until_s = self._health.clock() + within_s
+        while not holds():
+            if self._health.clock() >= until_s:
+                return False
+            await asyncio.sleep(POLL_S)
+        return True
 
     def _blame(self, job: _Job) -> None:
         """Blame the devices that have computed NaN alone, now that another has got further."""
@@ -219,9 +295,7 @@ class Forwarder:
                 raise Updating(f"{job.model.name} has changed to a new version: ask again.")
             self.ledger.keep(job.model.model, job.outline.kept)
             job.on_assigned("")
-            events = job.client.generate(ask)
-            if ask.relayed:
-                events = _events_of(protocol.framed(events))
+            events = _events_of(protocol.framed(job.client.generate(ask)))
         else:
             job.on_assigned(self._node.perception.name_of(coordinator))
             member, bits = self._awaited(job.client, coordinator), self.kv_bits(job.model)
@@ -243,6 +317,10 @@ class Forwarder:
         grace_s = placement.table.grace_s.get(node, 0.0) if placement else 0.0
         client.watch(node, is_overdue=False)
         return Awaited(node, grace_s, lambda: client.watch(node, is_overdue=True))
+
+
+def _is_death(error: CoeldError) -> bool:
+    return isinstance(error, EngineGone) and bool(error.nodes)
 
 
 async def _events_of(frames: AsyncGenerator[Frame, None]) -> AsyncGenerator[AnswerEvent, None]:

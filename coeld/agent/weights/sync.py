@@ -252,7 +252,7 @@ class ModelSync:
             download = self._downloader.fetch(missing, model.model, f"{len(missing)} experts")
             await run_until(self._load_arrived(model, order), download)
         except (CoeldError, OSError) as exc:
-            self._emit(LoadFailed(order.lots, str(exc)))
+            self._emit(LoadFailed(order.lots, str(exc), isinstance(exc, FetchFailed)))
         else:
             if order in self._orders:
                 self._load(order.lots, order.form)

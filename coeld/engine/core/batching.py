@@ -10,7 +10,8 @@ a mixture of experts, where each of them reads its own experts.
 
 The request that has waited longest decides which others may join it: all must want the same kind
 of output and skip the same pipeline stages. A prompt with quantized transfers has batches of its
-own. A request's logits do not depend on the other requests in its batch.
+own, and so has a request that may have killed an engine. A request's logits do not depend on the
+other requests in its batch.
 """
 
 from collections.abc import Callable, Sequence
@@ -98,11 +99,12 @@ def next_batch(
         return None
     first = min(ready, key=_BY_TURN)
     error = _error(first, error_allowed)
-    if error:
+    if error or first.is_suspected:
         ready = [first]
     else:
         key = _batch_key(first)
         ready = [r for r in ready if _batch_key(r) == key and not _error(r, error_allowed)]
+        ready = [request for request in ready if not request.is_suspected]
 
     # Decoding requests are spread over as many batches as there are stages, to keep all busy.
     decoding = sum(request.computed >= request.first_output > 0 for request in active)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from coeld.compression.rows import Rows
-from coeld.engine.model.batch import TOKEN_BITS, TOKEN_MASK, ImageSpan, Segment
+from coeld.engine.model.batch import TOKEN_BITS, ImageSpan
 
 
 class PlacedImage(NamedTuple):
@@ -100,25 +100,6 @@ class PromptImages:
 
     def _overlapping(self, first: int, stop: int) -> list[int]:
         return [i for i, span in enumerate(self._spans) if span.start < stop and first < span.stop]
-
-
-def embed_with_images(
-    segments: Sequence[Segment],
-    images: Sequence[PromptImages | None],
-    embed: Callable[[list[int]], Rows],
-) -> Rows | None:
-    """Return the input of the first layer, or None if the batch has no image tokens. `images` has
-    an entry for each segment, and `embed` looks tokens up in the model's embedding."""
-    pairs = list(zip(segments, images, strict=True))
-    if not any(own and own.within(each.position, len(each.keys)) for each, own in pairs):
-        return None
-    hidden = embed([key & TOKEN_MASK for segment in segments for key in segment.keys])
-    row = 0
-    for segment, own in pairs:
-        if own:
-            own.insert(hidden[row : row + len(segment.keys)], segment.position)
-        row += len(segment.keys)
-    return hidden
 
 
 def _salts(image: PlacedImage) -> Iterable[tuple[int, int]]:

@@ -77,17 +77,31 @@ class Recovery:
         if not all(request.is_test for request in affected):
             self._kv.flush(culprit)
 
-    def find_nan(self, error: Overflowed, active: Sequence[Request]) -> Request | None:
+    def find_nan(
+        self, error: Overflowed, active: Sequence[Request], me: NodeId
+    ) -> tuple[Request, WrongResult] | None:
         """Try the standby of a stage that has returned NaN. If that has not helped, return the
-        request that is likely to be the cause: the one with the most tokens in flight."""
+        request that is likely to be the cause, with the most tokens in flight, and its error."""
         self.discard_pages(active)
         in_flight = [each for each in active if each.scheduled > each.computed] or active
         if error.node and not self._retried:
             self._router.suspect = error.node
             self._retried = {request: request.scheduled for request in in_flight}
             return None
+        request = max(in_flight, key=lambda each: each.scheduled - each.computed)
+        failure = self.nan_error(request, error.node or me, is_alone=False)
         self._retried, self._router.suspect = {}, None
-        return max(in_flight, key=lambda each: each.scheduled - each.computed)
+        return request, failure
+
+    def nan_error(self, request: Request, node: NodeId, is_alone: bool) -> WrongResult:
+        """Return the error of a request for which this device has computed NaN."""
+        error = (NanOnOneDevice if is_alone else WrongResult)(
+            "The answer was stopped because the model computed NaN or infinity. It may overflow on "
+            f"this input, its weights may be damaged, or a device may be faulty. {HARDWARE_ADVICE}"
+        )
+        earlier = self._router.suspect if request in self._retried else None
+        error.nodes = tuple({node, earlier or node})
+        return error
 
     def forget(self, request: Request) -> None:
         """Note that a request has ended. If it was being retried, that has proved nothing."""
@@ -168,13 +182,6 @@ def are_finite(logits: Rows, hidden: Rows) -> bool:
 
 def wrong_result(why: str) -> WrongResult:
     return WrongResult(f"The answer was stopped because it may be wrong: {why}. {HARDWARE_ADVICE}")
-
-
-def nan_error(is_alone: bool) -> WrongResult:
-    return (NanOnOneDevice if is_alone else WrongResult)(
-        "The answer was stopped because the model computed NaN or infinity. It may overflow on "
-        f"this input, its weights may be damaged, or a device may be faulty. {HARDWARE_ADVICE}"
-    )
 
 
 def _out_of_memory(request: Request, error: CacheFull, route: Route) -> FinishReason | CoeldError:

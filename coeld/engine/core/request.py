@@ -16,6 +16,7 @@ from coeld.engine.model.batch import PRIVATE, TOKEN_BITS, Pruning, Segment
 from coeld.errors import CoeldError
 from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand
+from coeld.wire.deaths import ID_BITS, WorkItem
 from coeld.wire.fair_queue import NO_TICKET, Ticket
 from coeld.wire.requests import PRIVATE_TAG_BITS, PromptProgress
 
@@ -81,6 +82,9 @@ class Request:
     is_remote: bool = False
     """Another device has forwarded it, and continues it elsewhere if it fails."""
     ticket: Ticket = NO_TICKET
+    trace_id: int = 0
+    is_suspected: bool = False
+    """coeld.wire.deaths explains these two."""
     private_tag: int = field(default_factory=lambda: random.getrandbits(PRIVATE_TAG_BITS))
     cancelled: threading.Event = field(default_factory=threading.Event)
 
@@ -164,6 +168,12 @@ class Request:
         """Estimate the time to compute all its tokens again, at the pace of its prompt."""
         prefilled = min(self.reached, len(self.prompt)) - (self.stats.reused or 0)
         return self.stats.prefill_s * self.reached / max(REPLAY_TOKENS_MIN, prefilled)
+
+    def work(self, stop: int, in_pass: bool) -> WorkItem:
+        """Describe its work up to a position. A replay counts as work on its first new token."""
+        first = len(self.tokens) - 1 if self.generated else min(self.reached, len(self.tokens) - 1)
+        attempt = (self.sequence or 0) % (1 << ID_BITS)
+        return WorkItem(self.trace_id, attempt, first, max(first + 1, stop), in_pass)
 
     def begin(self, shared_tag: int) -> None:
         """Compute its cache keys, when it is first admitted."""

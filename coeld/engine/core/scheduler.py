@@ -15,8 +15,10 @@ import time
 import zlib
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
+from coeld.engine.core.batch_inputs import embed_with_images, take_batch
 from coeld.engine.core.batching import (
     BatchPlan,
     TimeSharing,
@@ -26,12 +28,12 @@ from coeld.engine.core.batching import (
     ready_to_open,
     stages_needed,
 )
+from coeld.engine.core.boundary import RequestBoundary
 from coeld.engine.core.drafter import Drafter, with_history
 from coeld.engine.core.ngram_prefetch import RowPrefetcher
 from coeld.engine.core.opener import Opener
 from coeld.engine.core.pass_times import PassTimes
-from coeld.engine.core.prompt_images import embed_with_images
-from coeld.engine.core.recovery import Recovery, are_finite, nan_error, wrong_result
+from coeld.engine.core.recovery import Recovery, are_finite, wrong_result
 from coeld.engine.core.request import FinishReason, Request
 from coeld.engine.core.request_stats import ExactSums
 from coeld.engine.model.batch import DRAFT_TOKENS_MAX, PRIVATE, TOKEN_BITS, Batch, Usage
@@ -39,7 +41,15 @@ from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.engine.parallel.pipeline import Pending, Pipeline
 from coeld.engine.parallel.rank import Local
 from coeld.engine.parallel.router import Route, Router
-from coeld.errors import CacheFull, CoeldError, EngineGone, Overflowed, PeerBusy, PeerError
+from coeld.errors import (
+    CacheFull,
+    CoeldError,
+    EngineGone,
+    FatalRequest,
+    Overflowed,
+    PeerBusy,
+    PeerError,
+)
 from coeld.sizing.context import COPY_PAGES
 from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
 from coeld.wire.fair_queue import FairQueue
@@ -148,6 +158,7 @@ class Scheduler:
             self._fail(EngineGone("it is stopping"), lambda request: request.is_remote)
         if why := self.router.own_wrong_result():
             self._fail(wrong_result(why), lambda request: not request.is_test)
+        self._follow_deaths()
         try:
             if self.active:
                 self._step(version)
@@ -169,6 +180,18 @@ class Scheduler:
             self._close(abort=True)  # first, so that its private pages stay for a successor
             self._end(request, error)
 
+    def _follow_deaths(self) -> None:
+        if table := self._board.table:
+            for request in [*self.active]:
+                stop = table.suspected_requests.get(request.trace_id, 0)
+                request.is_suspected = request.computed < stop
+                if request.trace_id in table.fatal_requests:
+                    self._end(request, FatalRequest())
+
+    def _boundary(self, request: Request, drafted: int = 0) -> RequestBoundary:
+        work = request.work(request.computed + drafted, in_pass=False)
+        return RequestBoundary(partial(self._end, request), work)
+
     # ---- schedule, run, postprocess ---------------------------------------------------------
 
     def _step(self, version: int) -> None:
@@ -184,7 +207,10 @@ class Scheduler:
             )
             if plan is None:
                 break
-            self._flights.append(self._run(plan, pipeline))
+            if (flight := self._run(plan, pipeline)) is None:
+                self._close(abort=True)  # the others in its batch are opened again
+                return
+            self._flights.append(flight)
         if self._flights:
             self._postprocess(self._flights[0])
             self._flights.popleft()
@@ -209,8 +235,8 @@ class Scheduler:
             return self.ngrams.chunk_tokens(self.active[0], tokens)
         return tokens
 
-    def _run(self, plan: BatchPlan, pipeline: Pipeline) -> Flight:
-        """Submit a planned batch to the stages that lack its tokens."""
+    def _run(self, plan: BatchPlan, pipeline: Pipeline) -> Flight | None:
+        """Submit a batch to the stages that lack its tokens, unless one of its requests fails."""
         self._batches += 1
         self._sharing.planned(plan, self.active)
         for request in plan.considered:
@@ -218,17 +244,19 @@ class Scheduler:
         requests = list(plan.counts)
         lone = requests[0] if len(self.active) == 1 else None
         draft = self._draft(requests[0], pipeline) if len(requests) == 1 else []
-        batch = self._batch(plan, draft)
+        if requests[0].sequence is None:
+            return None
+        batch = take_batch(plan, draft, self._shared_tag())
         if lone and self.drafter and self.drafter.found_head and lone.draft_room > 0:
             batch = with_history(batch, lone)
 
-        stages, hidden = self._stages(requests), None
+        stages = self._stages(requests)
         usage, started_s = Usage(), time.monotonic()
         if self.ngrams:
             batch = batch._replace(ngrams=self.ngrams.rows(requests, batch.segments))
-        images = [request.images for request in requests]
-        if any(images):
-            hidden = embed_with_images(batch.segments, images, self._local.runner.embed)
+        hidden = embed_with_images(requests, batch, self._local.runner.embed, self._boundary)
+        if any(request.sequence is None for request in requests):
+            return None
         inline = lone is not None and not self._flights and lone.scheduled >= lone.available
         result = pipeline.submit(batch, usage, stages, hidden, inline)
         return Flight(requests, batch, draft, usage, started_s, result)
@@ -238,23 +266,11 @@ class Scheduler:
             return []
         if sum(map(is_answering, self.active)) > 1 or self._flights:
             return []
-        if (drafter := self.drafter) and len(self.active) == 1:
-            return drafter.draft(request, pipeline, self.times)
-        return request.draft(self.times.draft_cost)
-
-    def _batch(self, plan: BatchPlan, draft: list[int]) -> Batch:
-        """Take the planned tokens from their requests, where they now count as scheduled."""
-        tag = self._shared_tag()
-        segments, tops = [], []
-        for request, count in plan.counts.items():
-            if request.tag != tag:
-                request.make_private()
-            segment = request.segment(count, draft)
-            segments.append(segment)
-            if segment.outputs:
-                tops.append(request.top)
-        top = max(tops) if tops and all(tops) else 0  # 0 means all logits
-        return Batch(segments, plan.considered[0].wants_logits, top, plan.error)
+        with self._boundary(request):
+            if (drafter := self.drafter) and len(self.active) == 1:
+                return drafter.draft(request, pipeline, self.times)
+            return request.draft(self.times.draft_cost)
+        return []
 
     def _stages(self, requests: list[Request]) -> range:
         """Return the stages that compute a batch."""
@@ -291,17 +307,22 @@ class Scheduler:
             request.stats.account(flight.usage, share, flight.started_s, now_s, decoding)
             request.stats.count_tokens(segment, len(request.prompt))
             request.computed = segment.position + len(segment.keys) - len(flight.draft)
+            if not are_finite(rows[start:stop], hidden[start:stop]):
+                self._recovery.discard_pages([request])
+                me = self._local.me
+                self._end(request, self._recovery.nan_error(request, me, request.devices == {me}))
+                continue
             prefilled = request.computed > request.reached and not request.generated
             self._recovery.record_progress(request, now_s)
             self.latest = request.keys, request.computed
             if prefilled:
                 request.report_prefill(self._local.offloader.demand)
-            if not are_finite(rows[start:stop], hidden[start:stop]):
-                self._recovery.discard_pages([request])
-                self._end(request, nan_error(is_alone=request.devices == {self._local.me}))
-            elif reason := request.consume(rows[start:stop], flight.draft):
+            reason = None
+            with self._boundary(request, len(flight.draft)):
+                reason = request.consume(rows[start:stop], flight.draft)
+            if reason:
                 self._end(request, reason)
-            elif (drafter := self.drafter) and len(segments) == len(self.active) == 1:
+            elif (drafter := self.drafter) and flight.requests == self.active == [request]:
                 drafter.observe(segment, request.computed, flight.usage.hidden)
 
     # ---- requests ---------------------------------------------------------------------------
@@ -340,15 +361,15 @@ class Scheduler:
     def _poll_images(self) -> None:
         """Find how far each request can be computed, and start to encode its uncached images."""
         for request in [each for each in self.active if each.sequence is not None]:
-            images, stop = request.images, len(request.tokens)
-            try:
-                request.available = images.available(request.scheduled, stop) if images else stop
-            except CoeldError as exc:
-                self._end(request, exc)
+            request.available = stop = len(request.tokens)
+            if request.images:
+                with self._boundary(request):
+                    request.available = request.images.available(request.scheduled, stop)
 
     def _end(self, request: Request, outcome: FinishReason | CoeldError | None) -> None:
         """Remove an active request and notify its listener. A cancelled one has no outcome."""
         self.active.remove(request)
+        work = request.work(request.computed, in_pass=False)
         if request.images:
             request.images.cancel()
         if self.ngrams:
@@ -364,7 +385,8 @@ class Scheduler:
         if isinstance(outcome, CoeldError):
             request.listener.failed(request, outcome)
         elif outcome is not None:
-            request.listener.done(request, outcome)
+            with RequestBoundary(partial(request.listener.failed, request), work):
+                request.listener.done(request, outcome)
         self._admit()
 
     # ---- the pipeline -----------------------------------------------------------------------
@@ -443,13 +465,11 @@ class Scheduler:
 
     def _recover(self, error: PeerError, version: int, began_s: float) -> None:
         """Close the pipeline, and prepare the next attempt."""
-        recovery = self._recovery
-        overflowing = (
-            recovery.find_nan(error, self.active) if isinstance(error, Overflowed) else None
-        )
+        recovery, me = self._recovery, self._local.me
+        nan = recovery.find_nan(error, self.active, me) if isinstance(error, Overflowed) else None
         self._close(abort=True)
-        if overflowing:
-            self._end(overflowing, nan_error(is_alone=False))
+        if nan:
+            self._end(*nan)
             return
         if isinstance(error, PeerBusy):
             self._local.activity.postpone()  # the next turn cancels the optional request
@@ -458,7 +478,7 @@ class Scheduler:
             self._preempt_newest()
             return
         recovery.avoid_culprit(error, self.active)
-        if self.router.waits_for_hung(self._route()):
+        if self.router.waits_for_hung():
             self._board.progressed_s = time.monotonic()
         hopeless = recovery.record_failure(self.active, began_s, time.monotonic(), self.patience_s)
         for request in hopeless:

@@ -14,6 +14,7 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from coeld.compression.rows import ROUNDING_MAX, ROUNDING_UNIT, Errors, Rows, all_reduce_step
+from coeld.wire.deaths import BATCH_BYTES
 from coeld.wire.records import Node
 
 DRAFT_TOKENS_MAX: Final = 7
@@ -168,6 +169,8 @@ class Batch(NamedTuple):
     """Holds the tokens' rows of the model's n-gram table, if it has one, as they are stored."""
     trial: Natural | None = None
     """All ranks of a group wait in this way; see coeld.engine.parallel.waits."""
+    work: Annotated[bytes, Meta(max_length=BATCH_BYTES)] = b""
+    """Each rank has this in its work log meanwhile; see coeld.engine.model.work_log."""
 
     def hop_errors(self, stage: range, layer: int) -> Errors:
         """Return the errors allowed in the input of `layer`, on its way to or from a remote stage.

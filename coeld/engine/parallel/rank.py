@@ -44,6 +44,7 @@ from coeld.engine.model.ngram_rows import decode_rows
 from coeld.engine.model.offload.offloader import Offloader
 from coeld.engine.model.progress import PROGRESS
 from coeld.engine.model.runner import Runner
+from coeld.engine.model.work_log import WORK_LOG
 from coeld.engine.parallel.kv_copies.fetcher import Fetcher, PageFetch
 from coeld.engine.parallel.kv_copies.restore import Restorer
 from coeld.engine.parallel.mesh import Mesh
@@ -199,9 +200,10 @@ class Rank:
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
         started_s = time.monotonic()
-        hidden = self.hidden_states(batch, hidden)
-        self.seal()
-        out = self.outputs(batch, hidden)
+        with WORK_LOG.computing(batch.work):
+            hidden = self.hidden_states(batch, hidden)
+            self.seal()
+            out = self.outputs(batch, hidden)
         usage.hidden = hidden if self._last else None
         usage.trunk_s += time.monotonic() - started_s
         usage.gpu_passes += self.used_gpu
@@ -215,8 +217,9 @@ class Rank:
         states and, on the leader, the logits if the batch has any here. Raises PeerError."""
         assert self._mesh is not None
         self.seal()
-        hidden = self.hidden_states(batch, hidden, split)
-        logits = self.outputs(batch, hidden) if batch.logits and self._last else None
+        with WORK_LOG.computing(batch.work):
+            hidden = self.hidden_states(batch, hidden, split)
+            logits = self.outputs(batch, hidden) if batch.logits and self._last else None
         checksum = zlib.crc32(hidden.data)
         return hidden, self._mesh.gather_results(
             checksum, self.used_gpu, logits, batch.top, self.row_counts

@@ -127,10 +127,11 @@ class Router:
                     f"device {node} is excluded ({why}), and no other device can replace it"
                 )
 
-    def waits_for_hung(self, route: Route) -> bool:
-        """Return whether the route needs a device whose engine will soon go on, or be killed."""
-        hung = self._health.having(Condition.HUNG).keys() - {self._me}
-        return any(hung.intersection(ranks(stage)) for stage in route.stages)
+    def waits_for_hung(self) -> bool:
+        """Return whether the layout has a device whose engine will soon go on, or be killed. Its
+        standby may have no room for its share."""
+        hung, table = self._health.having(Condition.HUNG).keys() - {self._me}, self._board.table
+        return bool(table and table.layout and hung & table.layout.devices - table.absent)
 
     def failed(self, error: PeerError) -> None:
         """Avoid the device that failed. An error without a device is usually a refusal: some

@@ -29,12 +29,13 @@ class Embedder:
         texts: Iterable[Sequence[int]],
         cancelled: threading.Event,
         ticket: Ticket,
+        trace_id: int,
         notify: Callable[[list[float] | CoeldError | None], None],
     ) -> None:
         """`notify` gets each vector, of length 1, and then None; or it gets an error."""
         self._model = model
         self._texts = deque(texts)
-        self._cancelled, self._ticket = cancelled, ticket
+        self._cancelled, self._ticket, self._trace_id = cancelled, ticket, trace_id
         self._notify = notify
         self._total = np.zeros(model.manifest.shape.hidden)
 
@@ -46,6 +47,7 @@ class Embedder:
         tokens = list(self._texts.popleft())
         request = Scoring("embed", tokens, 0, self, take=self._add, logits=False)
         request.cancelled, request.ticket = self._cancelled, self._ticket
+        request.trace_id = self._trace_id
         self._model.scheduler.submit(request)
 
     def _add(self, rows: Rows) -> None:

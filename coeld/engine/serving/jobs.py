@@ -6,17 +6,20 @@ this model's scheduler pauses. A job that needs the model's layers ends by submi
 the scheduler.
 """
 
+import random
 import time
 import zlib
 from array import array
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final, assert_never
 
+import msgspec
 from msgspec.structs import replace
 
+from coeld.engine.core.boundary import RequestBoundary
 from coeld.engine.core.request import Request
 from coeld.engine.model.activity import Activity
 from coeld.engine.model.progress import PROGRESS, pausing
@@ -37,7 +40,8 @@ from coeld.engine.serving.text.tokenizer import (
     encoded,
 )
 from coeld.engine.serving.vision.images import Files, expanded
-from coeld.errors import BadRequest, CoeldError, NoModel, Overloaded, Unavailable
+from coeld.errors import BadRequest, CoeldError, FatalRequest, NoModel, Unavailable
+from coeld.wire.deaths import ID_BITS, WorkItem
 from coeld.wire.ipc.commands import (
     DetokenizeText,
     EmbedTexts,
@@ -57,7 +61,6 @@ from coeld.wire.ipc.events import (
     Vector,
     VectorsDone,
 )
-from coeld.wire.ipc.failure import NO_MEMORY, Failure
 from coeld.wire.ipc.stats import RequestCounts
 from coeld.wire.requests import REPORTED_SAMPLING, Admitted, GenerationRequest, Message
 
@@ -113,37 +116,38 @@ class JobRunner:
         if self._activity.wait_s or not (self.model and self.turns and self.pruner):
             return
         request = None
-        with suppress(MemoryError):
+        with RequestBoundary(_ignore):
             request = self.turns.next_prefetch(self.model.context)
         if request is None:
             self.pruner.advance()
             return
-        try:
+        with RequestBoundary(partial(self.turns.failed, request)):
             self.pruner.apply(request)
             self.model.scheduler.submit(request)
-        except MemoryError:
-            self.turns.failed(request, Overloaded(NO_MEMORY))
 
     def prepare(self) -> None:
         """Load the tokenizer and compile the chat template before a request waits for them."""
-        with suppress(CoeldError, MemoryError):  # a request would report it
+        with RequestBoundary(_ignore):
             greeting = GenerationRequest(messages=(Message(role="user", content="Hi"),))
             with PROGRESS.waiting():
                 prompt_of(self._ready_model().text, greeting)
 
     def _start(self, command: SlotRequest, reply: Reply) -> None:
-        with _reporting_errors(reply):
+        with RequestBoundary(reply.fail):
             has_begun = isinstance(command, Generate) and command.ask.ticket.has_begun
             model = self._ready_model(has_begun)
-            self._step(self._job_for(command, model, reply), model, reply)
+            work, table = _work_of(command), model.board.table
+            if table and work.trace_id in table.fatal_requests:
+                raise FatalRequest
+            self._step(self._job_for(command, model, reply, work.trace_id), model, reply, work)
 
-    def _job_for(self, command: SlotRequest, model: OpenModel, reply: Reply) -> Job:
+    def _job_for(self, command: SlotRequest, model: OpenModel, reply: Reply, trace_id: int) -> Job:
         assert self.turns is not None
         match command:
             case Generate(ask=ask):
                 return self._generate(model, ask, reply)
             case EmbedTexts():
-                return self._embed(model, command, reply)
+                return self._embed(model, command, reply, trace_id)
             case TokenizeText(text=value, special=special, plain=plain):
                 value = model.text.escaper.escaped(value) if plain else value
                 return tokenize(model.text, value, special)
@@ -156,9 +160,9 @@ class JobRunner:
             case _:
                 assert_never(command)
 
-    def _step(self, job: Job, model: OpenModel, reply: Reply) -> None:
+    def _step(self, job: Job, model: OpenModel, reply: Reply, work: WorkItem) -> None:
         """Run the job's next step, and queue the one after it."""
-        with _reporting_errors(reply):
+        with RequestBoundary(reply.fail, work):
             if model is not self.model:
                 raise NoModel(REPLACED)
             if reply.cancelled.is_set():
@@ -169,7 +173,7 @@ class JobRunner:
                     result = next(job)
             except StopIteration:
                 return
-            next_step = partial(self._step, job, model, reply)
+            next_step = partial(self._step, job, model, reply, work)
             if isinstance(result, Future):
                 result.add_done_callback(lambda _: self._schedule(next_step))
                 return
@@ -217,6 +221,7 @@ class JobRunner:
         if relayed is None:
             self._count_request(len(request.prompt))
         else:
+            request.trace_id = relayed.trace_id
             request.private_tag = relayed.private_tag or request.private_tag
             for count, token in enumerate(relayed.tokens, 1):
                 if reason := request.inherit(token, model.demand.vocab):
@@ -226,7 +231,7 @@ class JobRunner:
                     yield None
         model.scheduler.submit(request)
 
-    def _embed(self, model: OpenModel, command: EmbedTexts, reply: Reply) -> Job:
+    def _embed(self, model: OpenModel, command: EmbedTexts, reply: Reply, trace_id: int) -> Job:
         """Check all texts before any is computed. Raises BadRequest, ContextTooLong."""
         text = model.text
         context = model.context.at_most(command.tokens_max and command.tokens_max + 1)
@@ -248,12 +253,12 @@ class JobRunner:
             if result is None:
                 reply.send(VectorsDone([*map(len, inputs)], tuple(truncated)))
             elif isinstance(result, CoeldError):
-                reply.send(Failure.of(result))
+                reply.fail(result)
             else:
                 reply.send(Vector(result))
 
         self._count_request(total)
-        Embedder(model, inputs, reply.cancelled, command.ticket, send).submit_next()
+        Embedder(model, inputs, reply.cancelled, command.ticket, trace_id, send).submit_next()
 
     def _count_request(self, prompt_tokens: int) -> None:
         self.counts.requests += 1
@@ -282,14 +287,31 @@ def _admitted(ask: GenerationRequest, request: Request) -> Admitted:
     return Admitted(len(request.prompt), sampling, ask.date_s, spellings, crc)
 
 
-@contextmanager
-def _reporting_errors(reply: Reply) -> Iterator[None]:
+def _work_of(command: SlotRequest) -> WorkItem:
+    """An entry resumes only answers. Other requests are repeated by their clients, so their
+    content serves as their trace id."""
+    trace_id = tokens = 0
+    match command:
+        case Generate(ask=ask) if ask.relayed:
+            trace_id, tokens = ask.relayed.trace_id, len(ask.relayed.tokens)
+        case EmbedTexts(texts=content) | TokenizeText(text=content):
+            trace_id = _checksum(content)
+        case TokenizePrompt(ask=ask):
+            trace_id = _checksum((ask.messages, ask.prompt, ask.tools))
+        case SpellTokens(tokens=ids) | DetokenizeText(tokens=ids):
+            trace_id = _checksum(ids)
+    return WorkItem(trace_id, random.getrandbits(ID_BITS), tokens, tokens + 1, in_pass=False)
+
+
+def _checksum(content: object) -> int:
     try:
-        yield
-    except CoeldError as exc:
-        reply.send(Failure.of(exc))
-    except MemoryError:
-        reply.send(Failure.of(Overloaded(NO_MEMORY)))
+        return zlib.crc32(msgspec.json.encode(content))
+    except (ValueError, RecursionError):  # the job says what is wrong with it
+        return 0
+
+
+def _ignore(_error: CoeldError) -> None:
+    """No client waits for this work. A request that needs it will meet the same error."""
 
 
 def tokenize_prompt(text: ModelText, ask: GenerationRequest, as_text: bool = False) -> Job:

@@ -4,7 +4,9 @@ import threading
 from collections.abc import Callable
 
 from coeld.engine.model.activity import Activity
+from coeld.errors import CoeldError
 from coeld.wire.ipc.events import FinalPayload, Payload, RequestOutput, SendEvent
+from coeld.wire.ipc.failure import Failure
 
 
 class Reply:
@@ -21,6 +23,9 @@ class Reply:
         if isinstance(payload, FinalPayload) and self._end(self.id) is None:
             return
         self._send(RequestOutput(self.id, payload))
+
+    def fail(self, error: CoeldError) -> None:
+        self.send(Failure.of(error))
 
 
 class Replies:

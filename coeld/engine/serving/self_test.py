@@ -11,7 +11,7 @@ from random import Random
 from typing import Final
 
 from coeld.engine.core.request import FinishReason, Request
-from coeld.errors import CoeldError, NanOnOneDevice
+from coeld.errors import CoeldError
 
 PROMPT_TOKENS: Final = 48
 ANSWER_TOKENS: Final = 8
@@ -31,12 +31,12 @@ class _Outcome:
         self._report(not request.stalls.divergences)
 
     def failed(self, request: Request, error: CoeldError) -> None:
-        is_wrong = request.stalls.divergences or isinstance(error, NanOnOneDevice)
+        is_wrong = request.stalls.divergences or error.nodes
         self._report(False if is_wrong else None)
 
 
 def self_test(vocab: int, context_tokens: int, report: Callable[[bool | None], None]) -> Request:
-    """`report` gets whether the test has passed, or None if it could not be run."""
+    """`report` gets whether it ran without NaN or disagreement, or None if it could not be run."""
     count = max(1, min(PROMPT_TOKENS, context_tokens - ANSWER_TOKENS))
     prompt = Random(0).choices(range(vocab), k=count)
     return Request("self-test", prompt, ANSWER_TOKENS, _Outcome(report), is_test=True)

@@ -177,7 +177,7 @@ def _device(demand: ModelDemand, record: Offer, crowd_percent: int) -> FleetDevi
 
 
 def standing_of(record: Offer) -> Standing:
-    if record.device.sparing or record.model.failing or record.device.relapses.barred:
+    if record.device.sparing or record.model.failing or record.device.relapses.unplaced:
         return Standing.LAST_RESORT
     return Standing.READY if record.device.probed else Standing.UNMEASURED
 
@@ -202,7 +202,7 @@ def participants(
         return standing_of(record) is Standing.LAST_RESORT, -speed, record.origin
 
     ranked = sorted(map(lasting_offer, records), key=order)
-    sound = [each for each in ranked if not each.device.relapses.barred]
+    sound = [each for each in ranked if not each.device.relapses.unplaced]
     if len(sound) < len(ranked) and not demand.missing_bytes(_servable(demand, o) for o in sound):
         ranked = sound
     return ranked[: taking_part(demand, [r.budget_bytes - demand.trunk_bytes for r in ranked])]

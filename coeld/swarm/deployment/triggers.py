@@ -98,7 +98,7 @@ def _losses(
             yield Trigger("{} is gone", node), delay_s()
         elif before[node] is not Standing.LAST_RESORT and record.model.failing:
             yield Trigger("{} cannot load its weights", node), delay_s(node)
-        elif before[node] is not Standing.LAST_RESORT and record.device.relapses.barred:
+        elif before[node] is not Standing.LAST_RESORT and record.device.relapses.unplaced:
             yield Trigger("{} keeps failing", node), delay_s(node)
         elif before[node] is not Standing.LAST_RESORT and record.device.sparing:
             yield Trigger("{} is paused", node), GRACE_S

@@ -10,6 +10,7 @@ from typing import Final
 
 from coeld.sizing.facts import FULL_PACE, Pace
 from coeld.swarm.perception.thresholds import SPEED_BAND, moved
+from coeld.wire.health import GOOD_SERVICE_S, backoff_s
 from coeld.wire.records import DeviceRecord
 
 SAMPLES: Final = 2
@@ -25,12 +26,19 @@ class PaceFilter:
         self._pace = FULL_PACE
         self._full_at = self._slow_at = 0.0
         self._is_lasting = False
+        self._slowdowns = 0
+        """Counts the lasting ones that no program has caused, since an hour at full speed."""
 
-    def update(
-        self, sample: Pace, now: float, hold_s: float = 0.0, is_importing: bool = False
-    ) -> Pace:
+    @property
+    def keeps_slowing(self) -> bool:
+        return self._slowdowns > 1 and self._pace != FULL_PACE and not self._pace.busy
+
+    def update(self, sample: Pace, now: float, is_importing: bool = False) -> Pace:
         """Return what to advertise after this sample. A lasting slowdown that no program causes
-        ends only after `hold_s` at full speed. None becomes lasting during an import."""
+        ends only after a backoff at full speed. None becomes lasting during an import."""
+        if now - self._slow_at >= GOOD_SERVICE_S:
+            self._slowdowns = 0
+        was_lasting, hold_s = self._is_lasting, backoff_s(self._slowdowns)
         self._recent.append(sample)
         lowest, highest = min(self._recent), max(self._recent)
         nearest = min(max(lowest, self._pace), highest)
@@ -47,6 +55,7 @@ class PaceFilter:
         elif moved(self._pace.percent, nearest.percent, *SPEED_BAND):
             self._pace = nearest
         self._is_lasting = self._pace != FULL_PACE and now - self._full_at >= LASTING_S
+        self._slowdowns += self._is_lasting and not (was_lasting or self._pace.busy)
         return self._pace._replace(lasting=self._is_lasting)
 
 

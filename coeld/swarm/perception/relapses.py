@@ -1,82 +1,88 @@
-"""Keeps a device's one count of relapses, and decides for how long each keeps it out. Pure.
+"""Counts a device's relapses, and decides for how long each bars it. Pure.
 
-| cause | consequence | it ends |
-|---|---|---|
-| wrong, died, hung | no work; from the second on, no share in placement | with a passed test |
-| load | a last resort for that model | with a load that succeeds |
-| slow | it offers its low speed | when its full speed has lasted |
-
-The count sets the time before that end is possible: none at first, then a minute, and four times
-as long with each further relapse. Each hour of good service lowers the count by one.
+A relapse is a death or hang of its engine, or a wrong result that other devices have confirmed.
+The device is then *untested* until it has passed a test, which is due when its bar ends. Failures
+before that time do not count. Each hour of good service lowers the count by one.
 """
 
 from typing import Final
 
 from coeld.wire.copying import updated
-from coeld.wire.health import NO_RELAPSES, RELAPSES_MAX, RelapseCause, RelapseRecord
+from coeld.wire.health import (
+    BACKOFF_STEPS,
+    GOOD_SERVICE_S,
+    NO_RELAPSES,
+    RELAPSES_MAX,
+    RelapseCause,
+    RelapseRecord,
+    backoff_s,
+)
 
 NEVER: Final = float("inf")
-EXCLUSION_S: Final = 60.0
-GROWTH: Final = 4
-"""RELAPSES_MAX then makes the longest exclusion 17 hours."""
-GOOD_SERVICE_S: Final = 3600.0
 RETEST_S: Final = 2.0
-"""A test that could not be run is repeated after this time."""
-TESTED: Final = RelapseCause.WRONG, RelapseCause.DIED, RelapseCause.HUNG
+"""Tests are at least this far apart."""
 
 
 class Relapses:
     def __init__(self) -> None:
         self.record = NO_RELAPSES
+        self.counted_at = self.failed_at = self._tested_at = -NEVER
+        self.is_wanted = False
+        """The owner or the swarm wants a test before the bar ends."""
         self.is_testing = False
-        """A test has been ordered, and has not ended."""
-        self._test_at = -NEVER
         self._lower_at = NEVER
 
     @property
-    def exclusion_s(self) -> float:
-        count = self.record.count
-        return EXCLUSION_S * GROWTH ** (count - 2) if count > 1 else 0.0
+    def bar_s(self) -> float:
+        return backoff_s(self.record.count, _count_max(self.record.cause))
+
+    def is_barred(self, now: float) -> bool:
+        return self.record.untested and now < self.counted_at + self.bar_s
 
     def due(self, now: float) -> float:
-        """Return when `tick` or `wants_test` next changes anything."""
-        return min((at for at in (self._test_at, self._lower_at) if at > now), default=NEVER)
+        times = self.counted_at + self.bar_s, self._tested_at + RETEST_S, self._lower_at
+        return min((at for at in times if at > now), default=NEVER)
 
-    def restore(self, saved: RelapseRecord) -> None:
-        """Continue after a restart of the daemon. The owner may have repaired the device, so its
-        test is due at once."""
-        self.record = updated(saved, barred=False)
+    def restore(self, saved: RelapseRecord, counted_at: float) -> None:
+        """The owner may have repaired a device that restarts, so it is tested at once."""
+        if saved.cause in [*RelapseCause]:  # 0.4.0 also counted failed loads and slowness
+            self.record = updated(saved, count=min(saved.count, _count_max(saved.cause)))
+            self.counted_at, self.is_wanted = counted_at, True
 
-    def add(self, cause: RelapseCause, now: float) -> float:
-        """Count a relapse, and return the length of the exclusion. What happens to a device that is
-        barred already does not count."""
-        record, needs_test = self.record, cause in TESTED
-        self._lower_at = NEVER
-        if record.barred or (record.untested and not needs_test):
-            return self.exclusion_s
-        count = min(RELAPSES_MAX, record.count + 1)
-        self.record = RelapseRecord(count, cause.value, needs_test, needs_test and count > 1)
-        self._test_at = now + self.exclusion_s if needs_test else -NEVER
-        return self.exclusion_s
+    def add(self, cause: RelapseCause, now: float) -> bool:
+        """Note a relapse, and return whether it has raised the count."""
+        count = before = self.record.count
+        if not self.is_barred(now):
+            count, self.counted_at = count + (count < _count_max(cause)), now
+        cause = RelapseCause.WRONG if self.record.is_wrong else cause
+        self.record = updated(self.record, count=count, cause=cause.value, untested=True)
+        self.failed_at, self.is_wanted, self._lower_at = now, False, NEVER
+        return count > before
 
-    def tick(self, now: float, serves_well: bool) -> None:
-        if self.record.barred and now >= self._test_at:
-            self.record = updated(self.record, barred=False)
+    def forgive(self) -> None:
+        self.record = updated(self.record, count=max(0, self.record.count - 1))
+
+    def tick(self, now: float) -> None:
         if now >= self._lower_at:
-            count, self._lower_at = self.record.count - 1, NEVER
-            self.record = updated(self.record, count=count) if count else NO_RELAPSES
-        is_earning = serves_well and self.record.count and not self.record.untested
-        self._lower_at = min(self._lower_at, now + GOOD_SERVICE_S) if is_earning else NEVER
+            self.forgive()
+            self._lower_at = NEVER
+        if self.record.count and not self.record.untested:
+            self._lower_at = min(self._lower_at, now + GOOD_SERVICE_S)
+        elif not self.record.untested:
+            self.record = NO_RELAPSES
 
     def wants_test(self, now: float) -> bool:
-        return self.record.untested and not self.is_testing and now >= self._test_at
+        is_due = self.is_wanted or not self.is_barred(now)
+        return is_due and not self.is_testing and now >= self._tested_at + RETEST_S
 
     def tested(self, passed: bool | None, now: float) -> None:
         """Take the outcome of a test. None means that it could not be run."""
-        self.is_testing = False
-        if passed is None:
-            self._test_at = max(self._test_at, now + RETEST_S)
-        elif not passed:
-            self.add(RelapseCause.WRONG, now)
-        elif not self.record.barred:
+        self.is_testing, self._tested_at = False, now
+        if passed:
             self.record = updated(self.record, untested=False)
+        elif passed is not None:
+            self.add(RelapseCause.WRONG, now)
+
+
+def _count_max(cause: str) -> int:
+    return RELAPSES_MAX if cause == RelapseCause.WRONG else BACKOFF_STEPS

@@ -19,6 +19,7 @@ from coeld.ids import Lot
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotForm, LotSet, lot_set, members
 from coeld.swarm.events import DropLots, Effect, LoadLots
+from coeld.wire.health import backoff_s
 
 NEVER: Final = float("inf")
 BATCH_BYTES: Final = 256 << 20
@@ -28,8 +29,6 @@ LINGER_S: Final = 5.0
 RETRY_S: Final = 1.0
 RETRY_S_MAX: Final = 60.0
 """The pause before a failed load is retried doubles with each failure, between these bounds."""
-FAILING_S_MIN: Final = 60.0
-"""A device that could not load its share is a last resort for at least so long."""
 
 
 class Wish(NamedTuple):
@@ -68,11 +67,8 @@ class Goal(NamedTuple):
 
 
 class Holdings:
-    def __init__(
-        self, demand: ModelDemand, relapse: Callable[[float], float] = lambda _now: 0.0
-    ) -> None:
-        """`relapse` counts a share that could not be loaded, and returns the exclusion in s."""
-        self._demand, self._relapse = demand, relapse
+    def __init__(self, demand: ModelDemand) -> None:
+        self._demand = demand
         self._held = dict.fromkeys(LotForm, 0)
         """Each lot is in at most one form."""
         self._loading: list[tuple[LotSet, LotForm]] = []
@@ -81,6 +77,8 @@ class Holdings:
         self._barred: LotSet = 0
         """These lots failed to load, and wait for their retry."""
         self._failures = 0
+        self._failed_shares = 0
+        """Counts how often in a row it has become a last resort, each time for longer."""
         self._why = ""
         self._retry_at = self._failing_until = -NEVER
         self.stale_reports = 0
@@ -160,10 +158,11 @@ class Holdings:
                 self._failures = 0
                 if some & self._wish.needed:
                     self._failing_until = -NEVER
+                    self._failed_shares *= bool(self._wish.needed & ~self.serving)
 
-    def failed(self, lots: Iterable[Lot], why: str, now: float) -> float:
+    def failed(self, lots: Iterable[Lot], why: str, now: float, is_fetch: bool = False) -> float:
         """Note lots that did not load or could not be read, and return the seconds until a
-        retry."""
+        retry. A failed fetch is usually not this device's fault, and lengthens nothing."""
         reported = lot_set(lots, self._demand.experts)
         self._finish(reported)
         self._put(reported, None)
@@ -172,8 +171,10 @@ class Holdings:
         self._why = why
         self._retry_at = now + min(RETRY_S_MAX, RETRY_S * 2 ** min(self._failures - 1, 16))
         if reported & (self._wish.needed | self._wish.upcoming):
-            left_s = self._failing_until - now if self.is_failing(now) else self._relapse(now)
-            self._failing_until = now + max(FAILING_S_MIN, left_s)
+            self._failed_shares = (
+                1 if is_fetch else self._failed_shares + (not self.is_failing(now))
+            )
+            self._failing_until = now + backoff_s(1 + self._failed_shares)
         return self._retry_at - now
 
     def forget_failures(self) -> None:

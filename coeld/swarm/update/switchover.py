@@ -37,7 +37,7 @@ def failover(swarm: Swarm, layout: Layout) -> Failover:
     leaving: set[NodeId] = set()
     lacking = swarm.lacking(layout)
     needed = {each.device for each in layout.participants if each.standing is Standing.LAST_RESORT}
-    for node in sorted(layout.holders - absent):
+    for node in sorted(layout.holders - absent, key=lambda n: (n not in swarm.wrong, n)):
         offer, without = swarm.records[node], absent | leaving | {node}
         paused = (
             offer.device.sparing and node not in needed and swarm.can_run(layout, without, False)

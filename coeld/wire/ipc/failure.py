@@ -10,7 +10,7 @@ from coeld.errors import CoeldError
 NO_MEMORY: Final = (
     "This device has not enough memory for the request at the moment. Ask again, or send less."
 )
-DETAILS: Final = ("param", "code", "missing_bytes", "tokens")
+DETAILS: Final = ("param", "code", "missing_bytes", "tokens", "nodes")
 """Some errors have these attributes besides their message."""
 
 
@@ -22,6 +22,7 @@ class Failure(Struct, frozen=True, omit_defaults=True, tag_field="ev", tag="erro
     code: str | None = None
     missing_bytes: int | None = None
     tokens: tuple[int, int] | None = None
+    nodes: tuple[str, ...] | None = None
 
     @staticmethod
     def of(exc: Exception) -> "Failure":

@@ -12,6 +12,8 @@ from coeld.ui.cli import parser_for
 from tests.harness.swarm_status import member, path_to
 from tests.harness.verdicts import ALONE, ATTIC, GARAGE, KITCHEN, SHORT, UNCOVERED, seen, verdict_of
 
+BLOCKED = {"node.routes.blocked_by": [ATTIC["node"]]}
+
 
 def relapsed(cause: str) -> dict[str, Any]:
     return {"relapses": 2, "relapse_cause": cause, "untested": True}
@@ -45,8 +47,18 @@ SITUATIONS = {
         "",
     ),
     "a needed device keeps miscomputing": (
-        {"node.members": [KITCHEN, ATTIC | relapsed("wrong"), GARAGE]},
+        {"node.members": [KITCHEN, ATTIC | relapsed("wrong"), GARAGE]} | BLOCKED,
         "unavailable: Wrong results keep being computed on attic.",
+        "",
+    ),
+    "a needed device keeps dying": (
+        {"node.members": [KITCHEN, ATTIC | relapsed("died"), GARAGE]} | BLOCKED,
+        "unavailable: The engine of attic keeps dying.",
+        "",
+    ),
+    "keeps slowing down": (
+        {"node.members": [KITCHEN | {"keeps_slowing": True}, ATTIC, GARAGE]},
+        "degraded: The processor of kitchen keeps slowing down.",
         "",
     ),
     "has passed its test": (

@@ -25,7 +25,7 @@ from coeld.engine.serving.vision.tilings import Pixels
 from coeld.errors import CoeldError, FrameError, Overloaded, PeerError, PeerRefused
 from coeld.ids import NodeId
 from coeld.store.vision import Tower, Vision
-from coeld.wire.health import WAIT_S_MAX
+from coeld.wire.health import WAIT_S_MAX, Condition
 
 PEERS_MAX: Final = 15
 """At most this many other devices are asked for a quote."""
@@ -81,7 +81,8 @@ class Dispatch:
         except CoeldError as exc:
             return fail(tiles, exc)
         table = self._peers.board.table
-        unfit = {self._me, *self._peers.health.excluded_ranks()}
+        health = self._peers.health
+        unfit = {self._me, *health.excluded_ranks(), *health.having(Condition.CRASHED)}
         others = sorted(table.addresses.keys() - unfit) if table else []
         nodes = [self._me, *random.sample(others, min(len(others), PEERS_MAX))]
         with ThreadPoolExecutor(len(nodes), "vision") as threads:

@@ -13,7 +13,19 @@ from coeld.engine.serving.self_test import self_test
 from coeld.errors import NanOnOneDevice, WrongResult
 from coeld.wire.health import Condition
 from lab.engines.layouts import Span
-from lab.engines.span_devices import LAYERS, LOTS, A, B, C, D, gathered, random_tokens, routed
+from lab.engines.span_devices import (
+    HIGH,
+    LAYERS,
+    LOTS,
+    LOW,
+    A,
+    B,
+    C,
+    D,
+    gathered,
+    random_tokens,
+    routed,
+)
 from tests.harness.cached_turns import rested
 
 
@@ -123,9 +135,19 @@ def test_a_stage_is_blamed_for_a_nan_only_if_its_standby_succeeds(device, expect
         assert devices[0].answer() == expected
         assert [*devices[0].model.peers.health.having(Condition.WRONG)] == [B]
     else:
-        with pytest.raises(WrongResult, match="NaN"):
+        with pytest.raises(WrongResult, match="NaN") as raised:
             devices[0].answer()
+        assert sorted(raised.value.nodes) == [B, C]
         assert not devices[0].scheduler.router.avoided
+
+
+@pytest.mark.parametrize("asked", [0, 1])
+def test_a_nan_of_one_needed_rank_names_only_that_and_bars_nobody(device, asked: int) -> None:
+    devices = gathered([device(A, lots=LOW), device(B, lots=HIGH)])
+    corrupt(devices[0], "embed", lambda rows: rows * np.nan)
+    with pytest.raises(WrongResult, match="NaN") as raised:
+        devices[asked].answer()
+    assert (raised.value.nodes, devices[asked].scheduler.router.avoided) == ((A,), {})
 
 
 @pytest.mark.parametrize("miscomputes", [False, True])

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from coeld.engine.parallel import router
 from coeld.errors import CacheFull, Diverged, PeerGone, PeerRefused
 from coeld.sizing.lot_sets import LotForm
+from coeld.wire.health import Condition
 from coeld.wire.layout import alone, ranks
 from coeld.wire.routes import RouteTable
 from lab.engines.layouts import Span, layout_of
@@ -79,6 +80,13 @@ def test_a_device_is_avoided_for_a_time(asked, clock) -> None:
     assert (used(asked), asked.scheduler.router.avoided) == ([C], {B: "why"})
     clock.now_s += 0.5
     assert (used(asked), asked.scheduler.router.avoided) == ([B], {})
+
+
+def test_a_crashed_device_is_avoided_only_if_it_is_absent_or_fails_again(asked) -> None:
+    asked.peers.health.note(B, Condition.CRASHED, "it has died", is_own=False)
+    assert used(asked) == [B]
+    asked.scheduler.router.failed(PeerGone("gone", B))
+    assert used(asked) == [C]
 
 
 def test_once_a_device_is_absent_the_agent_decides_when_it_is_back(asked) -> None:

@@ -1,4 +1,4 @@
-"""Where a draft head ranks in a device's memory."""
+"""Where a draft head ranks in a device's memory, and what follows a failed load."""
 
 from random import Random
 
@@ -37,3 +37,14 @@ def test_a_draft_head_displaces_nothing_of_a_replica(spare_bytes: int) -> None:
     holdings.plan(wish._replace(draft_head_bytes=HEAD_BYTES), 0)
     assert holdings.goal.warm == lots
     assert holdings.draft_head == lots * (spare_bytes == HEAD_BYTES)
+
+
+@pytest.mark.parametrize(("is_fetch", "expected"), [(False, [1, 4, 16, 16]), (True, [1] * 4)])
+def test_failed_loads_back_off_but_waiting_for_weights_does_not(is_fetch, expected) -> None:
+    holdings, now, minutes = Holdings(DEMAND), 0, []
+    for _ in expected:
+        (load,) = holdings.plan(Wish(10**9, 0, NEEDED), now)
+        holdings.failed(load.lots, "no", now, is_fetch)
+        minutes.append(next(n for n in range(99) if not holdings.is_failing(now + 60 * n)))
+        now += 60 * minutes[-1]
+    assert minutes == expected

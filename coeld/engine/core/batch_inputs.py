@@ -1,0 +1,45 @@
+"""Turns a planned batch (coeld.engine.core.batching) into the inputs of a forward pass."""
+
+from collections.abc import Callable, Sequence
+
+from coeld.compression.rows import Rows
+from coeld.engine.core.batching import BatchPlan
+from coeld.engine.core.boundary import RequestBoundary
+from coeld.engine.core.request import Request
+from coeld.engine.model.batch import TOKEN_MASK, Batch
+from coeld.wire.deaths import pack_work
+
+
+def take_batch(plan: BatchPlan, draft: list[int], shared_tag: int) -> Batch:
+    """Take the planned tokens from their requests, where they now count as scheduled."""
+    segments, tops = [], []
+    for request, count in plan.counts.items():
+        if request.tag != shared_tag:
+            request.make_private()
+        segment = request.segment(count, draft)
+        segments.append(segment)
+        if segment.outputs:
+            tops.append(request.top)
+    top = max(tops) if tops and all(tops) else 0  # 0 means all logits
+    work = pack_work(each.work(each.scheduled + len(draft), in_pass=True) for each in plan.counts)
+    return Batch(segments, plan.considered[0].wants_logits, top, plan.error, work=work)
+
+
+def embed_with_images(
+    requests: Sequence[Request],
+    batch: Batch,
+    embed: Callable[[list[int]], Rows],
+    boundary: Callable[[Request], RequestBoundary],
+) -> Rows | None:
+    """Return the input of the first layer, or None if the batch has no image tokens."""
+    pairs = [*zip(requests, batch.segments, strict=True)]
+    if not any(r.images and r.images.within(s.position, len(s.keys)) for r, s in pairs):
+        return None
+    hidden = embed([key & TOKEN_MASK for segment in batch.segments for key in segment.keys])
+    row = 0
+    for request, segment in pairs:
+        if request.images:
+            with boundary(request):
+                request.images.insert(hidden[row : row + len(segment.keys)], segment.position)
+        row += len(segment.keys)
+    return hidden
