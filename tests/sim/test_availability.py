@@ -20,6 +20,7 @@ FLEETS = {
     "all needed": (3, 5, False),
     "two needed": (2, 7, False),
     "one spare": (4, 4.5, False),
+    "barely one spare": (4, 4.02, False),
     "offloading": (3, 5, True),
     "roomy": (4, 10, False),
 }

@@ -20,6 +20,7 @@ from coeld.ui.render.auction import auction_text
 from coeld.wire.layout import shares, stages
 from lab.simulation.fleets import WIFI, granite, qwen, settle, spec, world_of
 from lab.simulation.simulated import unbroken
+from lab.sizes import sized
 from tests.harness.seeds import seeds
 
 RARE_BEATS = NodeConfig(heartbeat_ms=60_000, silence_ms=300_000, forget_ms=3_000_000)
@@ -170,10 +171,12 @@ def test_requests_beyond_requests_max_are_priced_as_waiting():
     assert eight.decode_ns == 4 * two.decode_ns
 
 
-@pytest.mark.parametrize("hours", [1, pytest.param(24, marks=pytest.mark.slow)])
-@pytest.mark.parametrize(("idle_speed", "moves_max"), [(0.4, 2), (1.0, 14)], ids=["steady", "heat"])
-def test_a_throttled_board_is_measured_before_it_is_believed(idle_speed, moves_max, hours):
-    """It computes at 40 %. One that is only hot has its full speed for a minute after a rest."""
+@pytest.mark.parametrize("hours", [1, pytest.param(sized(6, 24), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("idle_speed", [0.4, 1.0], ids=["steady", "heat"])
+def test_a_throttled_board_is_measured_before_it_is_believed(idle_speed, hours):
+    """It computes at 40 %. One that is only hot has its full speed for a minute after a rest, so
+    it returns and leaves again after each backoff: about twice an hour."""
+    moves_max = 4 * (1 + hours) if idle_speed == 1 else 2
     pis = [Spec(6_900_000_000, 11_400, 80, offload_bytes=10**11)] * 4
     world = world_of(0, qwen(), pis, LAN, config=replace(RARE_BEATS, spans=False))
     world.start_all()
