@@ -6,5 +6,4 @@ It imports none of them, and is not part of the installed package.
 import os
 
 SWARM = f"test-{os.getpid()}"
-"""Parallel tests share device ids and models, and one may get a port that another has just freed.
-With this swarm name they refuse each other."""
+"""Parallel tests share device ids and models. With this swarm name they refuse each other."""

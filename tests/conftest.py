@@ -54,7 +54,7 @@ WITH_DAEMONS = (
     "tests/promises/test_device.py",
 )
 UNGUARDED = "tests/installed/", "tests/netlab/"
-"""Their daemons run without lab.daemons.loop_guard: they are installed, or their speed matters."""
+"""Their daemons have default deadlines and no loop guard: they are installed, or run in a lab."""
 GRANITE_FIXTURES = {"granite_store", "family"}
 WITHOUT_DAEMONS_ENVIRONMENT = {"PYTHONASYNCIODEBUG": "1", "OPENBLAS_NUM_THREADS": "1"}
 """Daemons get neither: they run as users have them, and debug mode makes them five times slower."""
@@ -88,6 +88,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     Daemon.default_swarm = "test" if item.nodeid.startswith(SERIAL) else SWARM
+    markers = {marker.name for marker in item.iter_markers()}
+    in_lab, is_timed = item.nodeid.startswith(UNGUARDED), "timing" in markers
+    Daemon.is_steady = not ("measured" in markers or (in_lab and is_timed))
+    Daemon.has_long_deadlines = not (in_lab or is_timed)
     for name, value in WITHOUT_DAEMONS_ENVIRONMENT.items():
         if item.nodeid.startswith(WITH_DAEMONS):
             os.environ.pop(name, None)

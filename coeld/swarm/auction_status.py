@@ -57,6 +57,7 @@ def describe_auction(state: Placement, swarm: Swarm, now: float) -> AuctionStatu
         round_in_use=in_use.generation if in_use else None,
         replaced=sorted(in_use.holders & absent) if in_use else [],
         owners=[row for stage in route for row in owners(demand, stage)],
+        round_due=auction.pending,
     )
 
 

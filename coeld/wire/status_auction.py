@@ -86,3 +86,5 @@ class AuctionStatus(Struct, kw_only=True):
     replaced: list[NodeId]
     """Standbys compute the shares of these devices, or nobody if `owners` is empty."""
     owners: list[OwnerStatus]
+    round_due: bool = False
+    """Another round is about to replace the winner."""

@@ -21,11 +21,16 @@ from coeld import state_files
 from coeld.host.state_dir import Identity, node_of
 from coeld.settings.config import Config
 from coeld.settings.toml_text import parse_toml
+from lab.daemons import steady_host
 from lab.daemons.loop_guard import guarded
-from lab.waiting import Failed
+from lab.daemons.python_path import with_site
+from lab.waiting import WAIT_S, Failed, until
 
 ROOT = Path(__file__).resolve().parents[2]
-START_S = 60.0
+LONG_DEADLINES = {
+    "engine": {"call_deadline_ms": 30_000, "patience_s": 30.0},
+    "swarm": {"silence_ms": 30_000},
+}
 DAEMON = (sys.executable, "-m", "coeld", "up", "--config")
 Section = dict[str, Any]
 """Holds values of one section of agent.toml. None stands for the product's default."""
@@ -50,10 +55,14 @@ class Daemon:
     """These words precede the command, such as `Card.prefix`."""
     loop_guard: Path | None = None
     """If this is set, the agent appends here any disk I/O of its event loop."""
+    is_steady = False
+    """It runs under lab.daemons.steady_host. Tests set this; benchmarks and the demo measure."""
+    has_long_deadlines = False
+    """Its settings begin with LONG_DEADLINES, so that a busy host does not make it seem silent."""
     default_swarm = "test"
     id_seed = 0
     """Node ids follow from this and the device's name. The planner orders devices by id."""
-    wait_s, stop_s, poll_s = START_S, 20.0, 0.05
+    wait_s, stop_s, poll_s = WAIT_S, 60.0, 0.1
 
     def __init__(self, folder: Path, store: Path | None = None, **sections: Section) -> None:
         self.folder, self.name = folder, folder.name
@@ -73,6 +82,8 @@ class Daemon:
             "network": {"mqtt_port": 0},
             "swarm": {"discovery": "off", "name": self.default_swarm},
         }
+        if self.has_long_deadlines:
+            self.set(**LONG_DEADLINES)
         self.set(**sections)
 
     def set(self, **sections: Section) -> None:
@@ -119,6 +130,7 @@ class Daemon:
             self.seed_identity()
         with (self.folder / "log.txt").open("ab") as log:
             argv = [*(command or self.default_command), str(self.config)]
+            argv = with_site(argv, steady_host.SITE) if self.is_steady else argv
             argv = guarded(argv, self.loop_guard) if self.loop_guard else argv
             self.process = self.spawn([*self.prefix, *argv], cwd=folder, stdout=log, stderr=log)
         return self
@@ -149,12 +161,19 @@ class Daemon:
 
     def wait(self, wanted: Callable[[dict[str, Any]], object] = bool, within_s: float = 0) -> Any:
         """Return the first status that is as wanted. Raises Failed."""
-        end_s = self.now() + (within_s or self.wait_s)
-        while not ((status := self.status()) and wanted(status)):
-            if not self.up or self.now() > end_s:
-                raise Failed(f"waited for {self.name} in vain: {json.dumps(status)}\n{self.log}")
-            self.sleep(self.poll_s)
-        return status
+
+        def describe() -> str:
+            return f"{self.name}: {json.dumps(self.status())}\n{self.log}"
+
+        def found() -> dict[str, Any] | None:
+            if (status := self.status()) and wanted(status):
+                return status
+            if not self.up:
+                raise Failed(f"{self.name} has exited:\n{self.log}")
+            return None
+
+        limit_s = within_s or self.wait_s
+        return until(found, describe, within_s=limit_s, poll_s=self.poll_s, clock=self)
 
     def children(self, with_workers: bool = False) -> list[psutil.Process]:
         """Return the engine and any job. The engine's workers come and go by themselves."""
@@ -170,11 +189,12 @@ class Daemon:
         """Return the exit status, and the seconds it took. Raises Failed."""
         began_s = self.now()
         self.terminate(number)
-        while self.up:
-            if self.now() > began_s + self.stop_s:
-                self.kill()
-                raise Failed(f"{self.name} did not stop within {self.stop_s:g} s")
-            self.sleep(0.02)
+        try:
+            what = f"{self.name} does not stop"
+            until(lambda: not self.up, what, within_s=self.stop_s, poll_s=0.02, clock=self)
+        except Failed:
+            self.kill()
+            raise
         return self.process.returncode if self.process else 0, self.now() - began_s
 
     def kill(self) -> None:
@@ -205,3 +225,7 @@ def serving(status: dict[str, Any]) -> bool:
     """The engine has the model open and everything is covered."""
     routes = status["node"]["routes"]
     return bool(status["engine"]["model"]) and routes["covered"] == routes["total"] > 0
+
+
+def alive(status: dict[str, Any]) -> int:
+    return sum(member["status"] == "alive" for member in status["node"]["members"])

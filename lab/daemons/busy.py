@@ -45,5 +45,5 @@ def pinned_pair(folder: Path, cut_us: int = 0) -> Iterator[list[PinnedDevice]]:
         if cut_us:
             device.preset(cut_us)
     with running(*devices):
-        driver.wait_quiet(devices)
+        driver.drain(devices)
         yield devices

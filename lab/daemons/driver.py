@@ -4,7 +4,6 @@ import contextlib
 import json
 import math
 import os
-import random
 import signal
 import socket
 import subprocess
@@ -12,7 +11,7 @@ import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -23,7 +22,10 @@ from coeld.store.encoders import Encoders
 from coeld.store.store import Store, default_store
 from coeld.trust import swarm_key
 from coeld.wire.ipc.kernels import Kernels
-from lab.daemons.agents import ROOT, Daemon, Failed, UnixConnection
+from lab.daemons import steady_host
+from lab.daemons.agents import ROOT, Daemon, Failed, Section, UnixConnection, alive, serving
+from lab.daemons.python_path import with_site
+from lab.waiting import until
 
 MODEL = "smollm2-135m-instruct"
 """The default of the helpers below, which the tests share: it loads quickly."""
@@ -42,6 +44,7 @@ write_cached(Path(sys.argv[1]), depends_on, kernels.to_json())
 """
 ORGANISE_S_MAX = 120.0
 QUIET_S, QUIET_S_MAX = 5.0, 240.0
+DRAIN_S_MAX = 240.0
 ANSWER_TOKENS = 160
 
 
@@ -49,13 +52,18 @@ class Unavailable(Failed):
     """A request was turned away with 503."""
 
 
-@cache
 def calibration(threads: int, backend: str = "native") -> bytes:
-    """How fast this machine is, as an engine remembers it: measured once and alone. Several devices
-    that measure themselves on the same cores at the same time would all be wrong."""
+    """Return an engine's calibration file: the committed speeds for steady daemons, or else this
+    machine's. Devices that measured themselves side by side would all be wrong."""
+    return _calibration(threads, backend, Daemon.is_steady)
+
+
+@cache
+def _calibration(threads: int, backend: str, is_steady: bool) -> bytes:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "calibration.json"
-        subprocess.run([sys.executable, "-c", MEASURE, path, str(threads), backend], check=True)
+        argv = [sys.executable, "-c", MEASURE, path, str(threads), backend]
+        subprocess.run(with_site(argv, steady_host.SITE) if is_steady else argv, check=True)
         return path.read_bytes()
 
 
@@ -81,7 +89,8 @@ class Device(Daemon):
     """Encrypts the swarm, as `coeld invite` and `coeld join` do."""
     backend: str = "native"
 
-    wait_s, stop_s, poll_s = ORGANISE_S_MAX, 5.0, 0.25
+    program = (COELD,)
+    poll_s = 0.25
 
     def __post_init__(self) -> None:
         super().__init__(self.folder.absolute())
@@ -103,8 +112,14 @@ class Device(Daemon):
             swarm={"name": "demo", "neighbours": neighbours},
         )
 
+    def seem_slower(self, factor: float) -> None:
+        """Multiply the times in its calibration, before it starts."""
+        stored = json.loads((path := self.state / "calibration.json").read_text())
+        kernels = slowed(Kernels.from_json(stored["value"]), factor)
+        path.write_text(json.dumps(stored | {"value": kernels.to_json()}))
+
     def command(self, *words: str | Path) -> list[str | Path]:
-        return [COELD, *words]
+        return [*self.program, *words]
 
     def spawn(self, argv: Sequence[str | Path], **popen: Any) -> subprocess.Popen[Any]:
         """Agent and engine get a session, to be signalled together and to outlive the demo."""
@@ -176,31 +191,65 @@ def covered(status: dict[str, Any]) -> bool:
     return bool(0 < routes["total"] == routes["covered"])
 
 
-def settled(devices: list[Device], members: int) -> bool:
+def settled(devices: Sequence[Daemon], members: int) -> bool:
     """Everybody sees `members` devices and has a model open, and all know the same whole routes."""
-    views = [device.status() for device in devices]
     prints = set()
-    for view in views:
-        if view is None or view["engine"]["model"] is None or not covered(view):
+    for device in devices:
+        if not ((status := device.status()) and serving(status) and alive(status) == members):
             return False
-        alive = [m for m in view["node"]["members"] if m["status"] == "alive"]
-        if len(alive) != members:
-            return False
-        prints.add(view["node"]["routes"]["fingerprint"])
+        prints.add(status["node"]["routes"]["fingerprint"])
     return len(prints) == 1
 
 
-def wait_settled(devices: list[Device], members: int, since: float) -> float:
-    """`since` and the result are on the devices' clock."""
+def wait_settled(devices: Sequence[Daemon], members: int = 0, since: float | None = None) -> float:
+    """Wait until the swarm can answer. Return the time from `since` or now, on its own clock."""
     first = devices[0]
-    while first.now() - since < ORGANISE_S_MAX:
-        if settled(devices, members):
-            return first.now() - since
-        if any(device.process and device.process.poll() is not None for device in devices):
-            break
-        first.sleep(0.1)
-    logs = first.folder.parent / "*/log.txt"
-    raise Failed(f"the devices did not organise themselves: see {logs}")
+    since = first.now() if since is None else since
+
+    def is_settled() -> bool:
+        _check_running(devices)
+        return settled(devices, members or len(devices))
+
+    what = f"the devices did not organise themselves: see {first.folder.parent}/*/log.txt"
+    until(is_settled, what, within_s=ORGANISE_S_MAX, poll_s=0.1, clock=first)
+    return first.now() - since
+
+
+def drain(devices: Sequence[Daemon], within_s: float = DRAIN_S_MAX) -> None:
+    """Wait until these devices are one swarm, and have no `pending_work`. Raises Failed."""
+    work = partial(pending_work, devices)
+    until(lambda: not work(), work, within_s=within_s, poll_s=0.5, clock=devices[0])
+
+
+def pending_work(devices: Sequence[Daemon]) -> str:
+    """Name some background work that is under way or due, or return "". A round that waits for
+    the end of a grace period is not due yet."""
+    _check_running(devices)
+    views = set()
+    for device in devices:
+        if not ((status := device.status()) and serving(status) and alive(status) == len(devices)):
+            return f"{device.name} is joining"
+        code, auction = device.request("GET", "/auction")
+        last, routes = code == 200 and auction["round"], status["node"]["routes"]
+        members = [each for each in status["node"]["members"] if each["status"] == "alive"]
+        work = {
+            "measures links": members[1:] and not all(each["probed"] for each in members),
+            "awaits a round": not last or last["open"] or auction["round_due"],
+            "changes its layout": last and last["number"] != routes["epoch"],
+            "awaits loads or releases": any(each["serving"] != each["claimed"] for each in members),
+            "fetches weights": status["weights"]["fetching"],
+            "copies KV pages": status["engine"]["stats"].get("copying", True),
+        }
+        if found := [what for what, is_pending in work.items() if is_pending]:
+            return f"{device.name} {', '.join(found)}"
+        views.add((routes["fingerprint"], *(each["serving"] for each in members)))
+    return "gossip is spreading" if len(views) > 1 else ""
+
+
+def _check_running(devices: Sequence[Daemon]) -> None:
+    for device in devices:
+        if device.process and not device.up:
+            raise Failed(f"{device.name} has exited: see {device.folder}/log.txt")
 
 
 def wait_quiet(devices: Sequence[Device], quiet_s: float = QUIET_S) -> None:
@@ -233,14 +282,18 @@ def evict(paths: list[Path]) -> None:
 
 
 def free_ports(count: int) -> list[int]:
-    """None that the system gives to outgoing connections: one could take it before its device."""
-    ports: list[int] = []
-    for port in random.sample(range(10_000, 32_000), 1000):
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            ports.append(port)
-        if len(ports) == count:
-            return ports
-    raise OSError("no port is free")
+    """Reserve ports until this process ends. Each stays bound, so the kernel gives it to nobody
+    else. It refuses connections until a server with SO_REUSEADDR listens on it."""
+    ports = []
+    for _ in range(count):
+        sock = socket.socket(socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET)
+        if sock.family == socket.AF_INET6:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        sock.bind(("", 0))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        ports.append(sock.getsockname()[1])
+        sock.detach()
+    return ports
 
 
 def budget_mb(count: int, model: str = MODEL, backend: str = "native") -> int:
@@ -291,6 +344,37 @@ def check_swarm(devices: list[Device]) -> None:
             raise Failed(f"{device.name} is not encrypted")
         if lots_served(device) >= status["node"]["routes"]["total"]:
             raise Failed(f"{device.name} holds the whole model")
+
+
+@contextlib.contextmanager
+def configured(
+    folder: Path,
+    budgets_mb: Sequence[int],
+    store: Store | None = None,
+    kind: type[Device] = Device,
+    settings: dict[str, Section] | None = None,
+    **fields: Any,
+) -> Iterator[list[Any]]:
+    """Yield a device with these `fields` for each budget, not yet started. Stop them at the end."""
+    ports = free_ports(len(budgets_mb))
+    devices = [kind(n, folder / f"d{n}", **fields) for n in range(1, len(ports) + 1)]
+    for device, port, size_mb in zip(devices, ports, budgets_mb, strict=True):
+        device.configure(port, ports[0], size_mb, threads=1)
+        device.set(**settings or {})
+        if store:
+            device.set(device={"store_dir": store.root})
+    try:
+        yield devices
+    finally:
+        stop(devices)
+
+
+def start(devices: Sequence[Daemon]) -> float:
+    """Start those that do not run, and return the seconds until the swarm can answer."""
+    for device in devices:
+        if not device.up:
+            device.start()
+    return wait_settled(devices)
 
 
 def stop(devices: Sequence[Device]) -> None:

@@ -1,21 +1,18 @@
 """Runs encrypted daemons as one tensor-parallel group, with faults that can be switched on."""
 
 import http.client
-import json
 import os
 import threading
-import time
 from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from coeld.wire.ipc.kernels import Kernels
 from lab.daemons import driver, engine_faults
+from lab.waiting import WAIT_S, until
 
 SLOWDOWN = 50
 """Devices that claim to be so much slower gain from a group of all, even with a tiny model."""
-WAIT_S = 120.0
 
 
 class FaultyDevice(driver.Device):
@@ -42,10 +39,7 @@ class FaultyDevice(driver.Device):
 class GroupDevice(FaultyDevice):
     def configure(self, mqtt_port: int, seed_port: int, budget_mb: int, threads: int) -> None:
         super().configure(mqtt_port, seed_port, budget_mb, threads)
-        path = self.state / "calibration.json"
-        stored = json.loads(path.read_text())
-        kernels = driver.slowed(Kernels.from_json(stored["value"]), SLOWDOWN)
-        path.write_text(json.dumps(stored | {"value": kernels.to_json()}))
+        self.seem_slower(SLOWDOWN)
         self.set(swarm={"spans": False})
 
 
@@ -119,18 +113,16 @@ class Chat(threading.Thread):
 def roles(devices: Sequence[GroupDevice]) -> list[GroupDevice]:
     """Start the devices that do not run, and wait until all compute under one coordinator. Return
     that one, then its successors."""
-    for device in devices:
-        if not device.up:
-            device.start()
-    until_s = time.monotonic() + WAIT_S
-    while time.monotonic() < until_s:
-        driver.wait_settled([*devices], len(devices), devices[0].now())
-        nodes = [device.status()["node"] for device in devices]
-        is_loaded = all(m["serving"] == m["claimed"] for node in nodes for m in node["members"])
-        if is_loaded and all(len(node["routes"]["group"]) == len(devices) for node in nodes):
+
+    def coordinator() -> str | None:
+        driver.drain(devices)
+        if all(len(each.status()["node"]["routes"]["group"]) == len(devices) for each in devices):
             found = [Chat(device, "Hi", 1).finish().details for device in devices]
             name = found[0]["coordinator"]
             if all((d["coordinator"], len(d["devices"])) == (name, len(devices)) for d in found):
-                return sorted(devices, key=lambda d: (d.name != name, d.status()["node"]["me"]))
-        time.sleep(0.5)
-    raise driver.Failed("the devices do not form one group")
+                return name
+        return None
+
+    driver.start(devices)
+    name = until(coordinator, "the devices do not form one group", poll_s=0.5)
+    return sorted(devices, key=lambda d: (d.name != name, d.status()["node"]["me"]))

@@ -1,15 +1,14 @@
 """A real mosquitto on loopback, for tests that need a broker of the user's own."""
 
-import contextlib
 import shutil
 import socket
 import subprocess
-import time
 from pathlib import Path
 from unittest import SkipTest
 
 from coeld.settings.network import Broker
 from lab.daemons.driver import free_ports
+from lab.waiting import until
 
 MOSQUITTO = shutil.which("mosquitto", path="/usr/sbin:/usr/local/sbin:/usr/bin:/usr/local/bin")
 
@@ -35,12 +34,12 @@ class Mosquitto:
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
-        deadline = time.monotonic() + 10
-        while time.monotonic() < deadline:
-            with contextlib.suppress(OSError), socket.create_connection(self.brokers[0][:2], 1):
-                return
-            time.sleep(0.02)
-        raise AssertionError("mosquitto does not listen")
+        until(self._is_listening, "mosquitto does not listen")
+
+    def _is_listening(self) -> bool:
+        assert self.process.poll() is None, "mosquitto has exited"
+        with socket.socket() as sock:
+            return sock.connect_ex(("127.0.0.1", self.port)) == 0
 
     def stop(self) -> None:
         self.process.kill()

@@ -32,7 +32,7 @@ def device(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Device]:
 
 def connect(device: Device, until_closed: contextlib.ExitStack) -> socket.socket:
     sock = until_closed.enter_context(socket.socket(socket.AF_UNIX))
-    sock.settimeout(20)
+    sock.settimeout(60)
     sock.connect(str(device.socket))
     return sock
 

@@ -4,8 +4,8 @@ import base64
 import contextlib
 import http.client
 import json
+import os
 import shutil
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,34 +13,42 @@ from functools import partial
 from pathlib import Path
 
 import httpx
-import psutil
 import pytest
 
 from coeld.agent.api.server.sockets import IN_PODMAN
-from coeld.host.address import local_addresses
 from lab.daemons.agents import UnixConnection, running, serving
 from lab.daemons.driver import free_ports
+from lab.network import missing, namespaces
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
 
 pytestmark = pytest.mark.swarm
 
-(PORT,) = free_ports(1)
+PORT, OTHER_PORT = free_ports(2)
+LAN_ADDRESS = "10.9.0.1"
 PAGE = "https://notes.example"
 FOREIGN = "https://chat.example"
 
 
-def own_address() -> str:
-    """Return an address of this machine; a packet from there to there never leaves it."""
-    for addresses in psutil.net_if_addrs().values():
-        for one in addresses:
-            if one.family is socket.AF_INET and not one.address.startswith("127."):
-                return one.address
-    pytest.skip("this machine has no network")
+@pytest.fixture(scope="module")
+def has_network() -> Iterator[bool]:
+    """With root, these tests run in a network namespace that has LAN_ADDRESS."""
+    if missing("ip"):
+        yield False
+        return
+    with namespaces.inside(namespace := namespaces.make()):
+        os.close(namespace)
+        subprocess.run(["ip", "address", "add", f"{LAN_ADDRESS}/32", "dev", "lo"], check=True)
+        yield True
+
+
+@pytest.fixture
+def lan(has_network: bool) -> str:
+    return LAN_ADDRESS if has_network else pytest.skip("a LAN address needs root and iproute2")
 
 
 @pytest.fixture(scope="module")
-def device(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Device]:
+def device(tmp_path_factory: pytest.TempPathFactory, has_network: bool) -> Iterator[Device]:
     folder = tmp_path_factory.mktemp("gate")
     install(folder / "store")
     api = {"tcp_port": PORT, "listen": ["0.0.0.0", "::1"], "origins": [PAGE + "/"]}
@@ -71,16 +79,16 @@ def ask(
 ) -> tuple[int, http.client.HTTPMessage, str]:
     """Underscores in names of headers are hyphens. X-Forwarded-For makes it another machine's."""
     named = {name.replace("_", "-"): value for name, value in headers.items()}
-    with contextlib.closing(http.client.HTTPConnection(host, PORT, 20)) as connection:
+    with contextlib.closing(http.client.HTTPConnection(host, PORT, 60)) as connection:
         connection.request(method, path, body, named)
         response = connection.getresponse()
         return response.status, response.headers, response.read().decode()
 
 
-def test_this_machine_needs_no_key_by_any_of_its_addresses(device: Device) -> None:
+def test_this_machine_needs_no_key_by_any_of_its_addresses(device: Device, lan: str) -> None:
     for host in ("127.0.0.1", "::1"):
         assert ask(host=host)[0] == 200
-    assert ask(host=own_address())[0] == (401 if IN_PODMAN else 200)
+    assert ask(host=lan)[0] == (401 if IN_PODMAN else 200)
     assert ask(Host="host.docker.internal:11434")[0] == 200
     assert ask(Authorization="Bearer none")[0] == 200  # clients insist on sending something
 
@@ -137,11 +145,11 @@ def test_a_browser_that_asks_before_a_page_does_is_answered(device: Device, key:
 
 
 def test_a_page_cannot_ask_before_it_is_admitted_where_there_are_no_keys(tmp_path: Path) -> None:
-    one = Device(tmp_path / "one", tmp_path / "store", api={"tcp_port": PORT + 1})
+    one = Device(tmp_path / "one", tmp_path / "store", api={"tcp_port": OTHER_PORT})
     with running(one):
         one.wait(lambda _: True)
         with contextlib.closing(
-            http.client.HTTPConnection("127.0.0.1", PORT + 1, 20)
+            http.client.HTTPConnection("127.0.0.1", OTHER_PORT, 60)
         ) as connection:
             headers = {"Origin": FOREIGN, "Access-Control-Request-Method": "POST"}
             connection.request("OPTIONS", "/v1/completions", headers=headers)
@@ -236,9 +244,9 @@ PROXY_HEADERS = {
 
 @pytest.mark.parametrize(("name", "value"), PROXY_HEADERS.items())
 def test_a_forwarded_request_needs_a_key_wherever_it_arrives(
-    device: Device, name: str, value: str
+    device: Device, has_network: bool, name: str, value: str
 ) -> None:
-    for host in ("127.0.0.1", "::1", own_address()):
+    for host in ("127.0.0.1", "::1", *[LAN_ADDRESS] * has_network):
         assert ask("DELETE", "/api/delete", host, **{name: value})[0] == 401, host
     with contextlib.closing(UnixConnection(device.socket)) as connection:
         connection.request("DELETE", "/api/delete", headers={name: value})
@@ -258,12 +266,12 @@ http {
 
 @pytest.mark.skipif(not shutil.which("nginx"), reason="nginx is not installed")
 def test_behind_nginx_a_key_is_needed_and_opens_no_local_route(
-    device: Device, key: str, tmp_path: Path
+    device: Device, key: str, lan: str, tmp_path: Path
 ) -> None:
     targets = {
         "loopback": f"127.0.0.1:{PORT}",
         "ipv6": f"[::1]:{PORT}",
-        "lan": f"{own_address()}:{PORT}",
+        "lan": f"{lan}:{PORT}",
         "socket": f"unix:{device.socket}:",
     }
     routes = " ".join(f"location /{n}/ {{ proxy_pass http://{to}/; }}" for n, to in targets.items())
@@ -309,7 +317,7 @@ def test_the_root_is_the_page_for_browsers_and_a_sign_of_life_for_programs(devic
 
 
 def test_only_an_owner_key_adds_devices_and_phones_and_it_opens_nothing_else(
-    device: Device, key: str
+    device: Device, key: str, lan: str
 ) -> None:
     def bearer(secret: str) -> dict[str, str]:
         return {"Authorization": f"Bearer {secret}"}
@@ -320,7 +328,7 @@ def test_only_an_owner_key_adds_devices_and_phones_and_it_opens_nothing_else(
     body = json.dumps(wanted | {"owner": True, "manage_models": True})
     status, _, text = remote("POST", "/pair", body=body, **owner)
     page, _, phone = json.loads(text)["url"].partition("#key=")
-    assert (status, page) == (200, f"http://{local_addresses()[0].host}:{PORT}/")
+    assert (status, page) == (200, f"http://{lan}:{PORT}/")
     assert ask("DELETE", "/api/delete", **bearer(phone))[0] == 403
 
     origins = ({"Origin": one} for one in (f"http://127.0.0.1:{PORT}", PAGE, FOREIGN, "app://x"))

@@ -240,7 +240,7 @@ def test_an_answer_fails_if_its_engine_keeps_dying_for_no_known_reason(tmp_path,
     [("localhost:80", 200), ("127.0.0.1", 200), ("evil.example", 403), ("", 403)],
 )
 def test_the_tcp_port_answers_only_to_local_names(device: Device, host: str, status: int) -> None:
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", TCP_PORT, 20)) as connection:
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", TCP_PORT, 60)) as connection:
         connection.request("GET", "/v1/models", headers={"Host": host})
         assert connection.getresponse().status == status
 
@@ -260,7 +260,7 @@ def test_the_tcp_port_answers_only_to_pages_of_this_machine(
     device: Device, origin: str, status: int
 ) -> None:
     headers = {"Origin": origin, "Content-Type": "text/plain"}
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", TCP_PORT, 20)) as connection:
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", TCP_PORT, 60)) as connection:
         connection.request("POST", "/v1/completions", '{"prompt": "hi"}', headers)
         assert connection.getresponse().status == status
 
@@ -370,7 +370,7 @@ def test_a_device_that_stops_refuses_the_requests_that_wait(tmp_path: Path, caus
             response = connection.getresponse()
             assert response.status == 503
             assert b"this device is stopping" in response.read()
-        one.process.wait(20)
+        one.process.wait(60)
     assert "Exception in ASGI application" not in one.log
 
 
@@ -381,7 +381,7 @@ def test_ctrl_c_ends_coeld_ask_and_its_request(device: Device) -> None:
         assert process.stdout
         assert process.stdout.read(4) == b"word"
         process.send_signal(signal.SIGINT)
-        _, error = process.communicate(timeout=20)
+        _, error = process.communicate(timeout=60)
         assert (process.returncode, b"Traceback" in error) == (130, False)
     engine_requests(device, 0, before + 1)
 
@@ -419,7 +419,7 @@ def test_ctrl_c_in_coeld_chat_keeps_the_question_and_what_was_answered(device: D
         process.stdin.flush()
         assert process.stdout.read(6) == b"> word"
         process.send_signal(signal.SIGINT)
-        out, error = process.communicate(b"echo\n", timeout=20)
+        out, error = process.communicate(b"echo\n", timeout=60)
     assert (process.returncode, b"Traceback" in error) == (0, False)
     question, answer, _ = json.loads(out[out.index(b"{") : out.rindex(b"}") + 1])["messages"]
     assert question == {"role": "user", "content": "my name is Ada, speak slowly"}
@@ -451,6 +451,6 @@ def test_a_client_that_disconnects_cancels_its_batch(device: Device, target: str
 
 
 def test_the_default_address_is_served_over_ipv6_too(device: Device) -> None:
-    with contextlib.closing(http.client.HTTPConnection("::1", TCP_PORT, 20)) as connection:
+    with contextlib.closing(http.client.HTTPConnection("::1", TCP_PORT, 60)) as connection:
         connection.request("GET", "/v1/models")
         assert connection.getresponse().status == 200

@@ -44,6 +44,7 @@ def pair(tmp_path: Path, browser: Browser) -> Iterator[Pair]:
             yield made
 
 
+@pytest.mark.timing
 def test_reasoning_continues_at_a_member_when_the_device_falls_silent(
     pair: Pair, browser: Browser
 ) -> None:
@@ -88,6 +89,7 @@ def test_text_continues_after_a_shutdown_and_the_page_returns(pair: Pair, browse
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_a_device_that_is_too_busy_for_status_keeps_its_answer(
     pair: Pair, browser: Browser
 ) -> None:

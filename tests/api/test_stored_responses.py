@@ -1,7 +1,6 @@
 """Two real daemons continue, read and delete each other's responses."""
 
 import asyncio
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -11,12 +10,11 @@ import pytest
 
 from coeld.agent.api.stored_responses import PATH, StoredResponses
 from coeld.trust import swarm_key
-from lab.daemons.agents import running, serving
+from lab.daemons.agents import DAEMON, running, serving
 from lab.daemons.driver import free_ports, new_key
 from tests.fakes.agents import Device
 
 pytestmark = pytest.mark.swarm
-DAEMON = (sys.executable, "-m", "coeld", "up", "--config")
 
 
 @pytest.fixture(scope="module")

@@ -1,31 +1,26 @@
 """A real daemon keeps the prompts of its API keys apart."""
 
-import sys
 from collections.abc import Iterator
 
 import httpx
 import pytest
 
 from coeld.sizing.context import PAGE_TOKENS
-from lab.daemons.agents import running, serving
+from lab.daemons.agents import Daemon, running, serving
 from lab.daemons.driver import free_ports
-from tests.api.test_gate import coeld
-from tests.fakes.agents import Device
 
 pytestmark = pytest.mark.swarm
-
-DAEMON = (sys.executable, "-m", "coeld", "up", "--config")
 
 
 @pytest.fixture
 def clients(tiny_store, tmp_path) -> Iterator[list[httpx.Client]]:
     """Returns two clients with keys, and one without."""
     (port,) = free_ports(1)
-    device = Device(tmp_path / "one", tiny_store.root, api={"tcp_port": port})
+    device = Daemon(tmp_path / "one", tiny_store.root, api={"tcp_port": port})
     options = {"base_url": f"http://127.0.0.1:{port}", "timeout": 60, "trust_env": False}
-    with running(device, command=DAEMON):
+    with running(device):
         device.wait(serving)
-        first, second = (coeld(device, "key", "add", name).stdout.strip() for name in "ab")
+        first, second = (device.request("POST", "/keys", {"add": name})[1]["key"] for name in "ab")
         with (
             httpx.Client(headers={"authorization": f"Bearer {first}"}, **options) as one,
             httpx.Client(headers={"x-api-key": second}, **options) as other,

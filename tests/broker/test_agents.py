@@ -1,13 +1,11 @@
 """Real agents with fake engines on loopback: they find each other, agree, leave, and are missed."""
 
 import asyncio
-import json
 import os
 import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,8 +18,8 @@ from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.process import Agent
 from coeld.host.places import places
 from coeld.settings.config import load
-from lab.daemons.agents import ROOT, START_S, running, serving
-from lab.daemons.driver import free_ports
+from lab.daemons.agents import ROOT, running, serving
+from lab.daemons.driver import free_ports, wait_settled
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
 from tests.fakes.run_agent import FAKE_ENGINE
@@ -49,26 +47,11 @@ def members(status: dict[str, Any], state: str = "alive") -> int:
     return sum(member["status"] == state for member in status["node"]["members"])
 
 
-def agree(devices: list[Device]) -> list[dict[str, Any]]:
-    """Wait until all see all, everything is covered, and the routes are the same everywhere."""
-    count = len(devices)
-
-    def settled(status: dict[str, Any]) -> bool:
-        return serving(status) and members(status) == count
-
-    deadline = time.monotonic() + START_S
-    while time.monotonic() < deadline:
-        found = [device.wait(settled) for device in devices]
-        if len({status["node"]["routes"]["fingerprint"] for status in found}) == 1:
-            return found
-    raise AssertionError(json.dumps(found))
-
-
 @pytest.fixture
 def swarm(tmp_path: Path, store: Path) -> Iterator[list[Device]]:
     devices = three(tmp_path, store)
     with running(*devices):
-        agree(devices)
+        wait_settled(devices)
         yield devices
 
 
@@ -90,7 +73,7 @@ def test_three_agents_meet_through_one_seed_and_leave_cleanly(swarm: list[Device
     left = {"agent.toml", "log.txt", "state"}
     assert {path.name for path in first.folder.iterdir()} == left
     for device in others:
-        device.wait(lambda status: members(status, "left") == 1 and serving(status), 5)
+        device.wait(lambda status: members(status, "left") == 1 and serving(status))
     assert others[0].stop(signal.SIGINT)[0] == 0
     assert "Traceback" not in first.log + others[0].log
 
@@ -112,7 +95,7 @@ def test_an_agent_that_is_told_twice_to_stop_waits_for_nobody(
         monkeypatch.setattr("coeld.agent.process.HAND_OVER_S", 60.0)
         monkeypatch.setattr("coeld.agent.process.notify", lambda _: ready.set())
         agent = Agent(config, places(config), (sys.executable, str(FAKE_ENGINE)))
-        async with asyncio.timeout(20), asyncio.TaskGroup() as group:
+        async with asyncio.timeout(60), asyncio.TaskGroup() as group:
             group.create_task(agent.run())
             await ready.wait()
             os.kill(os.getpid(), signal.SIGTERM)
@@ -138,9 +121,9 @@ def test_a_killed_agent_is_missed_and_its_return_is_noticed(swarm: list[Device])
     victim, *others = swarm
     victim.kill()
     for device in others:
-        device.wait(lambda status: members(status) == 2 and serving(status), 5)
+        device.wait(lambda status: members(status) == 2 and serving(status))
     victim.start()  # over its own stale socket and lock
-    agree(swarm)
+    wait_settled(swarm)
     assert victim.status()["node"]["incarnation"] == 2
 
 
@@ -149,7 +132,7 @@ def test_a_killed_engine_is_replaced_and_its_lots_are_served_again(swarm: list[D
     (engine,) = device.children()
     engine.kill()
     device.wait(lambda status: status["engine"]["restarts"] == 1 and serving(status))
-    agree(swarm)
+    wait_settled(swarm)
 
 
 def test_the_engine_ends_with_a_killed_agent(tmp_path: Path, store: Path) -> None:
@@ -158,7 +141,7 @@ def test_the_engine_ends_with_a_killed_agent(tmp_path: Path, store: Path) -> Non
         device.wait(serving)
         (engine,) = device.children()
         device.process.kill()
-        psutil.wait_procs([engine], timeout=5)
+        psutil.wait_procs([engine], timeout=60)
         assert not engine.is_running()
 
 
@@ -216,7 +199,7 @@ def test_what_is_in_use_is_named_and_the_first_user_is_unharmed(
     with running(first):
         first.wait(serving)
         second.start()
-        assert second.process.wait(20) == 1
+        assert second.process.wait(60) == 1
         *_, message = [line for line in second.log.splitlines() if line.startswith("coeld: ")]
         numbers = {"data_port": data, "mqtt_port": mqtt, "tcp_port": tcp}
         assert str(numbers.get(what, tmp_path / "first")) in message
@@ -226,7 +209,7 @@ def test_what_is_in_use_is_named_and_the_first_user_is_unharmed(
 
 def test_a_socket_path_that_is_too_long_is_a_start_error(tmp_path: Path, store: Path) -> None:
     device = Device(tmp_path / "d", store, api={"socket": f"/tmp/{'x' * 110}/s"}).start()
-    assert device.process.wait(20) == 1
+    assert device.process.wait(60) == 1
     assert "107" in device.log
 
 

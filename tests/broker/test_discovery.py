@@ -4,8 +4,6 @@ import asyncio
 import contextlib
 import json
 import os
-import socket
-import struct
 import subprocess
 import sys
 
@@ -13,26 +11,11 @@ import pytest
 
 from coeld.agent.bus.discovery import SERVICE, announcement, discover, opened
 from coeld.ids import NodeId
-from tests.fakes.bus import eventually
+from lab.waiting import until_async
+from tests.harness.multicast import MULTICAST
 
 
-def loopback_multicast() -> bool:
-    group, loopback = socket.inet_aton("224.0.0.251"), socket.inet_aton("127.0.0.1")
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        try:
-            sock.setsockopt(
-                socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, struct.pack("4s4s", group, loopback)
-            )
-            sock.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, loopback)
-            sock.bind(("", 0))
-            sock.settimeout(1)
-            sock.sendto(b"hello", ("224.0.0.251", sock.getsockname()[1]))
-            return sock.recv(10) == b"hello"
-        except OSError:
-            return False
-
-
-@pytest.mark.skipif(not loopback_multicast(), reason="no multicast on the loopback interface")
+@MULTICAST
 def test_devices_of_one_swarm_find_each_other() -> None:
     async def scenario() -> list[tuple[str, str, str, int]]:
         found: list[tuple[str, str, str, int]] = []
@@ -49,7 +32,7 @@ def test_devices_of_one_swarm_find_each_other() -> None:
                 )
                 for letter, swarm in swarms.items()
             ]
-            await eventually(lambda: len(set(found)) >= 2)
+            await until_async(lambda: len(set(found)) >= 2)
             for task in tasks:
                 task.cancel()
         return sorted(set(found))
@@ -60,7 +43,7 @@ def test_devices_of_one_swarm_find_each_other() -> None:
     ]
 
 
-@pytest.mark.skipif(not loopback_multicast(), reason="no multicast on the loopback interface")
+@MULTICAST
 def test_two_devices_with_one_identity_are_both_found_under_names_of_their_own() -> None:
     async def scenario() -> set[tuple[str, str, int]]:
         found: set[tuple[str, str, int]] = set()
@@ -73,9 +56,9 @@ def test_two_devices_with_one_identity_are_both_found_under_names_of_their_own()
 
             tasks = [announce("a", 1001, False)]
             tasks += [announce("b", 1003, True)]
-            await eventually(lambda: len(found) == 1)
+            await until_async(lambda: len(found) == 1)
             tasks += [announce("a", 1002, False)]
-            await eventually(lambda: len(found) == 2)
+            await until_async(lambda: len(found) == 2)
             for task in tasks:
                 task.cancel()
         return found
@@ -99,7 +82,7 @@ def test_devices_on_two_interfaces_meet_one_over_ipv4_and_one_over_ipv6() -> Non
     ]
 
 
-@pytest.mark.skipif(not loopback_multicast(), reason="no multicast on the loopback interface")
+@MULTICAST
 def test_its_sockets_close_even_if_it_is_cancelled_during_the_goodbyes() -> None:
     async def scenario() -> None:
         zeroconf = opened("127.0.0.1")

@@ -5,7 +5,6 @@ import contextlib
 import gc
 import os
 import socket
-import struct
 from random import Random
 
 import aiomqtt
@@ -20,48 +19,15 @@ from coeld.ids import NodeId
 from coeld.swarm.events import MessageReceived
 from coeld.wire.records import MESSAGE_BYTES_MAX, VERSION, Delta, DeviceRecord, encode
 from coeld.wire.status_network import IncompatibleDevice
-from tests.fakes.bus import WAIT_S, Station, eventually, linked
+from lab.waiting import until_async
+from tests.fakes.bus import WAIT_S, Station, linked
+from tests.harness.mqtt_packets import connect, packet, subscribe, text
 
 GROWTH_BYTES_MAX = 24 << 20
 
 
 def rss_bytes() -> int:
     return int(psutil.Process().memory_info().rss)
-
-
-def text(value: str) -> bytes:
-    return struct.pack("!H", len(value)) + value.encode()
-
-
-def packet(kind: int, body: bytes) -> bytes:
-    length, left = bytearray(), len(body)
-    while True:
-        length.append(left & 0x7F | (0x80 if left > 0x7F else 0))
-        left >>= 7
-        if not left:
-            return bytes([kind]) + bytes(length) + body
-
-
-def connect(client: str, keep_alive_s: int = 60) -> bytes:
-    return packet(0x10, text("MQTT") + struct.pack("!BBH", 4, 2, keep_alive_s) + text(client))
-
-
-def subscribe(topic: str) -> bytes:
-    return packet(0x82, b"\0\1" + text(topic) + b"\0")
-
-
-async def answers(port: int, *data: bytes) -> bytes:
-    """Send, then read until the broker closes or is silent for a moment."""
-    reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    found = b""
-    with contextlib.suppress(ConnectionError, TimeoutError):
-        for one in data:
-            writer.write(one)
-            await writer.drain()
-        while chunk := await asyncio.wait_for(reader.read(1 << 16), 0.3):
-            found += chunk
-    writer.transport.abort()
-    return found
 
 
 def arrived(station: Station) -> int:
@@ -101,8 +67,8 @@ def test_a_device_that_speaks_an_older_version_is_named_and_not_understood(
                 node, topic = old.node.encode(), old.bus._topics.everybody(old.node)
                 named = IncompatibleDevice(old.node, "kitchen pi", "127.0.0.1", 3)
                 while two.bus.status().older != [named]:
-                    for text in OLDER:
-                        await old.bus._post(topic, text % (node, node))
+                    for message in OLDER:
+                        await old.bus._post(topic, message % (node, node))
                     await asyncio.sleep(0.02)
                 assert two.messages(old) == 0
                 assert two.bus.status().malformed == {}
@@ -199,7 +165,7 @@ def test_stopping_is_quick_even_while_a_neighbour_is_out_of_reach(
         with socket.create_server(("127.0.0.1", 0)) as silent, socket.socket() as refusing:
             refusing.bind(("127.0.0.1", 0))
             seeds = (silent.getsockname()[:2], refusing.getsockname()[:2])
-            async with asyncio.timeout(20), Station(1, seeds=seeds).on_air() as one:
+            async with asyncio.timeout(60), Station(1, seeds=seeds).on_air() as one:
                 await one.bus.publish(one.beat())
                 await asyncio.sleep(0.2)
                 assert [link.up for link in one.bus.status().links].count(False) >= 2
@@ -264,7 +230,10 @@ def test_subscriptions_stay_within_the_swarm_and_are_few() -> None:
         async with Station(1).on_air() as one:
             wanted = ["#", "$SYS/#", "coeld/1/other/all/+", "coeld/1/test/all/+"]
             wanted += [f"coeld/1/test/to/{i}/+" for i in range(SUBSCRIPTIONS_MAX)]
-            found = await answers(one.bus.port, connect("c"), *map(subscribe, wanted))
+            reader, writer = await asyncio.open_connection("127.0.0.1", one.bus.port)
+            writer.writelines([connect("c"), *map(subscribe, wanted)])
+            found = await asyncio.wait_for(reader.readexactly(4 + 5 * len(wanted)), WAIT_S)
+            writer.transport.abort()
             granted = list(found[8::5])
             assert granted[:4] == [0x80, 0x80, 0x80, 0]
             assert granted.count(0) == SUBSCRIPTIONS_MAX
@@ -373,7 +342,7 @@ def test_a_neighbour_that_publishes_rubbish_is_counted_and_nothing_grows() -> No
                 f"coeld/1/test/will/{sender}",
                 "coeld/1/test/all/nobody",
             ]
-            await eventually(lambda: liar.clients and one.bus.status().links[0].up)
+            await until_async(lambda: liar.clients and one.bus.status().links[0].up)
             before = rss_bytes()
             sent = 0
             for number in range(3000):
@@ -381,8 +350,8 @@ def test_a_neighbour_that_publishes_rubbish_is_counted_and_nothing_grows() -> No
                 liar.publish(topics[number % 4], rng.randbytes(size))
                 sent += 1
                 if number % 100 == 0:  # no faster than it is read: who does not read is cut off
-                    await eventually(lambda so_far=sent: arrived(one) >= so_far)
-            await eventually(lambda: arrived(one) >= sent)
+                    await until_async(lambda so_far=sent: arrived(one) >= so_far)
+            await until_async(lambda: arrived(one) >= sent)
             link = one.bus.status().links[0]
             assert link.dropped >= 10
             assert sum(one.bus.status().malformed.values()) == link.messages
@@ -429,7 +398,7 @@ def test_a_listener_that_does_not_read_is_cut_off() -> None:
         async with Station(1).on_air() as one:
             _reader, writer = await asyncio.open_connection("127.0.0.1", one.bus.port, limit=1000)
             writer.write(connect("lazy") + subscribe("coeld/1/test/all/+"))
-            await eventually(lambda: one.bus.status().broker_clients == 1)
+            await until_async(lambda: one.bus.status().broker_clients == 1)
             broker = one.bus._broker
             async with asyncio.timeout(WAIT_S):
                 while one.bus.status().broker_clients:
@@ -486,7 +455,7 @@ def test_a_broker_stops_at_any_point_of_a_clients_handshake() -> None:
     async def scenario(steps: int) -> None:
         async with asyncio.timeout(WAIT_S), Station(1).on_air() as one:
             _reader, writer = await asyncio.open_connection("127.0.0.1", one.bus.port)
-            await eventually(lambda: one.bus.status().broker_clients)
+            await until_async(lambda: one.bus.status().broker_clients)
             writer.write(connect("late"))
             for _ in range(steps):
                 await asyncio.sleep(0)

@@ -16,8 +16,9 @@ from coeld.trust import swarm_key
 from coeld.ui.cli import main
 from lab.daemons.agents import ROOT, running, serving
 from lab.daemons.mosquitto import Mosquitto
+from lab.waiting import until_async
 from tests.fakes.agents import Device
-from tests.fakes.bus import Station, eventually
+from tests.fakes.bus import Station
 from tests.fakes.fake_model import install
 
 pytestmark = pytest.mark.broker
@@ -108,7 +109,7 @@ def test_states_are_not_retained_and_an_old_retained_one_is_deleted(tmp_path: Pa
         async with aiomqtt.Client("127.0.0.1", broker.port) as older:
             await older.publish(state, "{}", qos=1, retain=True)
         async with Station(1, brokers=[broker_at(broker.url)]).on_air() as one:
-            await eventually(lambda: one.bus.status().links[0].up)
+            await until_async(lambda: one.bus.status().links[0].up)
             for topic in state, config:
                 await one.bus.publish_home_assistant(topic, "{}")
             await kept(broker.port, config)

@@ -16,25 +16,21 @@ from coeld.agent.joining.roster import Roster
 from coeld.trust import swarm_key
 from coeld.trust.swarm_key import SwarmKey
 from coeld.ui.cli import main
-from lab.daemons.agents import running, serving
-from tests.broker.test_discovery import loopback_multicast
+from lab.daemons.agents import alive, running, serving
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
+from tests.harness.multicast import MULTICAST
 
 pytestmark = pytest.mark.swarm
 HERE = {"network": {"mqtt_port": 0, "host": "localhost"}, "swarm": {"discovery": "mdns"}}
 """On this machine alone, though encrypted."""
 
 
-def alive(status: dict[str, Any]) -> int:
-    return sum(member["status"] == "alive" for member in status["node"]["members"])
-
-
 def together(status: dict[str, Any]) -> bool:
     return alive(status) == 2 and serving(status) and status["network"]["encrypted"]
 
 
-@pytest.mark.skipif(not loopback_multicast(), reason="no multicast on the loopback interface")
+@MULTICAST
 def test_an_empty_device_joins_with_a_code_gets_the_model_and_is_shut_out_again(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -62,9 +58,9 @@ def test_an_empty_device_joins_with_a_code_gets_the_model_and_is_shut_out_again(
                 assert device.wait(together)["network"]["swarm"] == "attic"
             assert "no such device 'third'" in coeld(first, "remove", "third")[1]
             assert coeld(first, "remove", "second")[0] == 0
-            first.wait(lambda status: alive(status) == 1 and serving(status), 10)
-            second.wait(lambda status: alive(status) == 1, 10)
-            second.wait(lambda status: "was removed" in status["verdict"]["summary"], 10)
+            first.wait(lambda status: alive(status) == 1 and serving(status))
+            second.wait(lambda status: alive(status) == 1)
+            second.wait(lambda status: "was removed" in status["verdict"]["summary"])
             assert first.status()["network"]["members"] == []
             assert coeld(second, "leave")[0] == 0
             second.wait(lambda status: not status["network"]["encrypted"])
@@ -96,13 +92,13 @@ def test_a_new_address_is_told_while_the_device_runs(tmp_path: Path) -> None:
         device.wait(lambda status: serving(status) and reached_at("127.0.0.1", status))
         for host in ("10.9.0.1", "10.9.0.2"):
             inside("address", "add", f"{host}/32", "dev", "lo")
-            device.wait(partial(reached_at, host), 15)
+            device.wait(partial(reached_at, host))
             inside("address", "del", f"{host}/32", "dev", "lo")
     finally:
         device.kill()
 
 
-@pytest.mark.skipif(not loopback_multicast(), reason="no multicast on the loopback interface")
+@MULTICAST
 def test_who_stays_gets_the_new_key_and_who_is_removed_does_not(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -132,9 +128,9 @@ def test_who_stays_gets_the_new_key_and_who_is_removed_does_not(
         assert swarm_key.read(first.folder / "state").key == old.key
         status, said = remove("stolen", "--yes")
         assert (status, "join again: asleep." in said) == (0, True), said
-        stolen.wait(lambda status: alive(status) == 1, 10)
+        stolen.wait(lambda status: alive(status) == 1)
         for device in (first, second):
-            device.wait(lambda status: alive(status) == 2, 10)
+            device.wait(lambda status: alive(status) == 2)
         keys = [swarm_key.read(device.folder / "state").key for device in devices]
         assert keys[0] == keys[1] not in (old.key, keys[2])
         for device, other in ((first, "b"), (second, "a")):

@@ -14,15 +14,13 @@ from coeld.trust import swarm_key
 from coeld.trust.swarm_key import SwarmKey
 from coeld.ui.cli import main
 from lab.daemons.agents import running, serving
-from lab.daemons.driver import free_ports
+from lab.daemons.driver import free_ports, wait_settled
 from lab.daemons.mosquitto import Mosquitto
-from tests.broker.test_agents import agree
-from tests.broker.test_discovery import loopback_multicast
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
+from tests.harness.multicast import MULTICAST
 
 pytestmark = pytest.mark.swarm
-MULTICAST = pytest.mark.skipif(not loopback_multicast(), reason="no multicast on loopback")
 Command = Callable[..., str]
 
 
@@ -54,7 +52,7 @@ def test_a_pause_is_told_to_the_others_and_outlasts_a_restart(
     pi = device_in(tmp_path / "pi", port=port)
     laptop = device_in(tmp_path / "laptop", neighbours=[f"127.0.0.1:{port}"])
     with running(pi, laptop):
-        agree([pi, laptop])
+        wait_settled([pi, laptop])
         for wrong in ({"minutes": 0}, {"minutes": "5"}, {"minutes": 10**30}, [], b"{"):
             assert laptop.request("POST", "/pause", wrong)[0] == 400
         coeld(laptop, "pause", "--minutes", "90")
@@ -88,9 +86,10 @@ def test_of_two_devices_with_one_identity_the_younger_takes_another(
     nameless = identity | {"home": []}  # nothing tells the two machines apart
     (clone.folder / "state/identity.json").write_text(json.dumps(nameless))
     with running(older, *others):
-        agree([older, *others])
+        wait_settled([older, *others])
         with running(clone):
-            statuses = agree([older, clone, *others])
+            wait_settled([older, clone, *others])
+            statuses = older.wait(), clone.wait()
     assert statuses[0]["node"]["me"] == node != statuses[1]["node"]["me"]
     assert "is a copy" in clone.log
     assert "ERROR" not in clone.log + older.log

@@ -14,7 +14,8 @@ import uvloop
 from coeld.agent.bus import garbage
 from coeld.agent.bus.patches import close, limit_client, write_while_open
 from coeld.swarm.events import NeighbourLost
-from tests.fakes.bus import WAIT_S, Station, eventually, linked
+from lab.waiting import until_async
+from tests.fakes.bus import WAIT_S, Station, linked
 
 CONNACK, PUBLISH = b"\x20\x02\0\0", b"\x30\x04\0\x01tx"
 
@@ -53,10 +54,10 @@ def test_a_broker_may_hang_up_just_after_the_attempt_was_cancelled() -> None:
         limit_client(client, WAIT_S, 1000)
         connecting = asyncio.create_task(client.__aenter__())
         with (await asyncio.to_thread(server.accept))[0]:
-            await eventually(lambda: client._connected._callbacks)  # it waits for the CONNACK
+            await until_async(lambda: client._connected._callbacks)  # it waits for the CONNACK
             connecting.cancel()
             await asyncio.wait([connecting])
-        await eventually(lambda: failures or client._disconnected.done())
+        await until_async(lambda: failures or client._disconnected.done())
         await close(client, 1)
         return failures
 
@@ -77,7 +78,7 @@ def test_closed_clients_are_freed_without_automatic_collection(
                 async with Station(number, seeds=[("127.0.0.1", one.bus.port)]).on_air() as other:
                     await linked(one, other)
                     clients += [weakref.ref(link._client) for link in other.bus._links.values()]
-            await eventually(lambda: clients[0]() is None)
+            await until_async(lambda: clients[0]() is None)
 
     gc.disable()
     try:
@@ -101,7 +102,7 @@ def test_a_device_that_returns_is_heard_without_waiting_out_the_pause(
             async with Station(2, seeds=seeds).on_air() as two:
                 await linked(one, two)
                 port = two.bus.port
-            await eventually(pausing.is_set)
+            await until_async(pausing.is_set)
             one.heard.clear()
             async with Station(2, port, seeds).on_air() as two:
                 await linked(one, two)
@@ -120,9 +121,9 @@ def test_a_link_moves_to_another_path_and_nobody_is_suspected() -> None:
             await linked(one, three)
             (old,) = two.bus._links.values()
             two.bus.use_path(one.node, ("127.0.0.1%lo", one.bus.port), reconnect=False)
-            await eventually(lambda: sum(link.up for link in two.bus._links.values()) == 2)
+            await until_async(lambda: sum(link.up for link in two.bus._links.values()) == 2)
             old._client._client.socket().shutdown(socket.SHUT_RDWR)  # without a goodbye
-            await eventually(lambda: not old.up)
+            await until_async(lambda: not old.up)
             for listener in (two, three):
                 listener.heard[:] = [e for e in listener.heard if isinstance(e, NeighbourLost)]
                 await linked(one, listener)
@@ -148,10 +149,10 @@ def test_a_bus_that_is_stopped_just_as_a_link_comes_up_ends(
             two = Station(2, seeds=[("127.0.0.1", one.bus.port)])
             await two.bus.start()
             task = asyncio.create_task(two.bus.run())
-            await eventually(lambda: subscribed.is_set() and one.bus.status().broker_clients)
-            await eventually(lambda: two.bus.status().broker_clients)
+            await until_async(lambda: subscribed.is_set() and one.bus.status().broker_clients)
+            await until_async(lambda: two.bus.status().broker_clients)
             task.cancel()
-            await eventually(task.done)
+            await until_async(task.done)
 
     monkeypatch.setattr(aiomqtt.Client, "subscribe", swallowing)
     asyncio.run(scenario())

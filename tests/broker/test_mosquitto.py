@@ -15,8 +15,9 @@ from coeld.ids import NodeId
 from coeld.swarm.events import NeighbourLost
 from lab.daemons.agents import running
 from lab.daemons.mosquitto import Mosquitto
+from lab.waiting import until_async
 from tests.fakes.agents import Device
-from tests.fakes.bus import Station, eventually, linked
+from tests.fakes.bus import Station, linked
 from tests.fakes.fake_model import install
 
 pytestmark = pytest.mark.broker
@@ -59,7 +60,7 @@ def test_two_brokers_are_better_than_one(tmp_path: Path, mosquitto: Mosquitto) -
         async with one.on_air(), two.on_air():
             await linked(one, two)
             second.stop()
-            await eventually(lambda: sum(x.up for x in two.bus.status().links) == 1)
+            await until_async(lambda: sum(x.up for x in two.bus.status().links) == 1)
             two.heard.clear()
             await linked(one, two)
 
@@ -77,7 +78,7 @@ def test_a_broker_that_restarts_is_found_again(mosquitto: Mosquitto) -> None:
         async with one.on_air(), two.on_air():
             await linked(one, two)
             mosquitto.stop()
-            await eventually(lambda: not one.bus.status().links[0].up)
+            await until_async(lambda: not one.bus.status().links[0].up)
             mosquitto.start()
             one.heard.clear()
             two.heard.clear()
@@ -91,7 +92,7 @@ def test_a_last_will_is_a_reason_to_suspect(mosquitto: Mosquitto) -> None:
         victim = NodeId("e" * 16)
         will = aiomqtt.Will(Topics("test").will(victim), Card(victim, 1, ("", 0)).encode())
         async with Station(1, brokers=mosquitto.brokers, embedded=False).on_air() as one:
-            await eventually(lambda: one.bus.status().links[0].up)
+            await until_async(lambda: one.bus.status().links[0].up)
             client = aiomqtt.Client("127.0.0.1", mosquitto.port, will=will)
             await client.__aenter__()
             client._client._sock.shutdown(socket.SHUT_RDWR)  # the plug is pulled

@@ -15,10 +15,9 @@ import pytest
 from coeld.settings.config import load
 from coeld.store.store import Store
 from coeld.ui.cli import main
-from lab.daemons.agents import running, serving
+from lab.daemons.agents import alive, running, serving
 from lab.daemons.driver import free_ports
 from lab.daemons.several_models import streaming
-from tests.broker.test_joining import alive
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
 

@@ -2,7 +2,8 @@
 
 import asyncio
 
-from tests.fakes.bus import Station, eventually, linked
+from lab.waiting import until_async
+from tests.fakes.bus import Station, linked
 
 
 def test_a_device_that_connects_during_the_start_is_heard() -> None:
@@ -10,7 +11,7 @@ def test_a_device_that_connects_during_the_start_is_heard() -> None:
         seed = Station(1)
         await seed.bus.start()
         async with Station(2, seeds=[("127.0.0.1", seed.bus.port)]).on_air() as early:
-            await eventually(lambda: any(link.up for link in early.bus.status().links))
+            await until_async(lambda: any(link.up for link in early.bus.status().links))
             async with asyncio.TaskGroup() as group:
                 running = group.create_task(seed.bus.run())
                 await linked(seed, early)

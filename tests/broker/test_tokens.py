@@ -11,12 +11,11 @@ import pytest
 from coeld.trust import swarm_key
 from coeld.trust.join_token import parse
 from coeld.ui.cli import main
-from lab.daemons.agents import running, serving
+from lab.daemons.agents import alive, running, serving
 from lab.daemons.driver import free_ports
-from tests.broker.test_discovery import loopback_multicast
-from tests.broker.test_joining import alive
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
+from tests.harness.multicast import MULTICAST
 
 pytestmark = pytest.mark.swarm
 LOCAL = {"host": "localhost"}
@@ -51,12 +50,10 @@ def test_without_a_daemon_a_token_is_for_a_new_swarm_or_the_stored_one(tmp_path,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("discovery", ["mdns", "off"])
+@pytest.mark.parametrize("discovery", [pytest.param("mdns", marks=MULTICAST), "off"])
 def test_identical_devices_form_one_swarm_and_keep_the_token_secret(
     tmp_path: Path, coeld: Any, discovery: str
 ) -> None:
-    if discovery == "mdns" and not loopback_multicast():
-        pytest.skip("no multicast on the loopback interface")
     install(tmp_path / "store")
     token = coeld(Device(tmp_path / "laptop", tmp_path / "store"), "invite", "--token").strip()
     ports = free_ports(3)

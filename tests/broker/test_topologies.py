@@ -17,8 +17,9 @@ from coeld.settings.network import Broker
 from lab.daemons.agents import running, serving
 from lab.daemons.driver import free_ports
 from lab.daemons.mosquitto import Mosquitto
+from lab.waiting import until_async
 from tests.fakes.agents import Device
-from tests.fakes.bus import Station, eventually, linked
+from tests.fakes.bus import Station, linked
 from tests.fakes.fake_model import install
 
 pytestmark = pytest.mark.broker
@@ -81,12 +82,12 @@ def test_a_device_at_both_bridged_brokers_drops_what_comes_twice(
         )
         async with one.on_air(), two.on_air():
             await linked(one, two)
-            await eventually(lambda: all(link.up for link in two.bus.status().links))
+            await until_async(lambda: all(link.up for link in two.bus.status().links))
             before = two.messages(one)
             for number in range(100):
                 await one.bus.publish(one.beat(2 + number))
             await two.until(lambda: two.messages(one) >= before + 100)
-            await eventually(lambda: two.bus.status().repeated >= 100)
+            await until_async(lambda: two.bus.status().repeated >= 100)
             assert two.messages(one) == before + 100
 
     asyncio.run(scenario())
@@ -158,9 +159,9 @@ def test_embedded_and_external_brokers_at_once_and_either_is_enough(
             async with two.on_air(), far.on_air():
                 await linked(one, two, far)
                 assert two.bus.status().topology == "embedded and external"
-                await eventually(lambda: sum(x.up for x in two.bus.status().links) == 2)
+                await until_async(lambda: sum(x.up for x in two.bus.status().links) == 2)
                 mosquitto.stop()
-                await eventually(lambda: sum(x.up for x in two.bus.status().links) == 1)
+                await until_async(lambda: sum(x.up for x in two.bus.status().links) == 1)
                 one.heard.clear()
                 two.heard.clear()
                 await linked(one, two)

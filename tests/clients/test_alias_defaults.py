@@ -9,7 +9,7 @@ import ollama
 import pytest
 
 from coeld.store.store import Store
-from tests.clients.conftest import serve
+from tests.harness.served import serve
 
 pytestmark = [pytest.mark.model, pytest.mark.swarm]
 MODEL = "smollm2-135m-instruct"

@@ -17,13 +17,11 @@ from coeld.store.shape import tensor_bytes
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.wire.images import IMAGES_MAX
-from lab.daemons.agents import running, serving
+from lab.daemons.agents import Daemon, running, serving
 from lab.daemons.driver import free_ports
 from lab.models.tiny_vision import IMAGES, image_file, write_seeing
-from tests.api.test_page import ANSWERED
-from tests.clients.conftest import COMMAND
-from tests.fakes.agents import Device
 from tests.harness.browser import FOUND, Browser
+from tests.harness.page import ANSWERED
 
 pytestmark = [pytest.mark.swarm, pytest.mark.slow]
 FIRST, SECOND = (base64.b64encode(data).decode() for data in IMAGES)
@@ -33,7 +31,7 @@ GREEDY = {"model": "seeing", "temperature": 0}
 
 
 @pytest.fixture(scope="module")
-def device(tmp_path_factory) -> Iterator[Device]:
+def device(tmp_path_factory) -> Iterator[Daemon]:
     folder = tmp_path_factory.mktemp("images")
     for name in ("seeing", "blind"):
         source = write_seeing(folder / name, "idefics3", encoder=name == "seeing")
@@ -51,10 +49,10 @@ def device(tmp_path_factory) -> Iterator[Device]:
         "memory": {"budget_mb": 100},
         "model": {"name": "seeing"},
     }
-    one = Device(folder / "one", folder / "store", **settings)
+    one = Daemon(folder / "one", folder / "store", **settings)
     one.url = f"http://127.0.0.1:{port}"
-    with running(one, command=COMMAND):
-        one.wait(serving, 180)
+    with running(one):
+        one.wait(serving, within_s=180)
         yield one
 
 

@@ -11,9 +11,7 @@ from coeld.settings.config import Config
 from coeld.settings.network import Broker, NetworkSettings, SwarmSettings
 from coeld.swarm.events import Event, MessageReceived, NeighbourLost
 from coeld.wire.records import Beat
-
-WAIT_S = 60.0
-"""This only ends a hang, so it must suffice on a busy machine."""
+from lab.waiting import WAIT_S, until_async
 
 
 def url(broker: Broker) -> str:
@@ -95,8 +93,4 @@ async def linked(*stations: Station) -> None:
             await asyncio.sleep(0.02)
 
 
-async def eventually(wanted: Callable[[], object]) -> None:
-    """Poll for what tells nobody when it happens."""
-    async with asyncio.timeout(WAIT_S):
-        while not wanted():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+eventually = until_async

@@ -1,15 +1,11 @@
 """Real daemons that compute their experts with ONNX Runtime: by choice, or after a failed check."""
 
-import sys
-
 import pytest
 
-from lab.daemons.agents import running, serving
+from lab.daemons.agents import Daemon, running, serving
 from lab.daemons.several_models import coeld
-from tests.fakes.agents import Device
 
 pytestmark = [pytest.mark.swarm, pytest.mark.slow]
-DAEMON = sys.executable, "-m", "coeld", "up", "--config"
 BROKEN_KERNELS = """
 import sys
 if "coeld.engine" in sys.orig_argv:
@@ -20,22 +16,23 @@ if "coeld.engine" in sys.orig_argv:
 """
 
 
-def daemon(folder, store, backend: str) -> Device:
+def daemon(folder, store, backend: str) -> Daemon:
     engine = {"backend": backend, "threads": 2}
-    return Device(folder, store.root, memory={"budget_mb": 100}, engine=engine)
+    return Daemon(folder, store.root, memory={"budget_mb": 100}, engine=engine)
 
 
-def answer(device: Device) -> tuple[str, int]:
+def answer(device: Daemon) -> tuple[str, int]:
     ask = {"model": "tiny", "prompt": "the", "max_tokens": 3, "temperature": 0}
     code, reply = device.request("POST", "/v1/completions", ask)
     assert code == 200, reply
     return reply["choices"][0]["text"], reply["usage"]["x_coeld"]["onnxruntime_rows"]
 
 
+@pytest.mark.measured
 def test_the_setting_and_a_failed_check_both_lead_to_onnx_runtime(
     tmp_path, tiny_store, capsys, monkeypatch
 ) -> None:
-    with running(chosen := daemon(tmp_path / "a", tiny_store, "onnxruntime"), command=DAEMON):
+    with running(chosen := daemon(tmp_path / "a", tiny_store, "onnxruntime")):
         chosen.wait(serving)
         text, rows = answer(chosen)
         assert rows > 0
@@ -43,7 +40,7 @@ def test_the_setting_and_a_failed_check_both_lead_to_onnx_runtime(
         assert "back end onnxruntime (CPU provider)" in " ".join(capsys.readouterr().out.split())
     (tmp_path / "sitecustomize.py").write_text(BROKEN_KERNELS)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    with running(broken := daemon(tmp_path / "b", tiny_store, "native"), command=DAEMON):
+    with running(broken := daemon(tmp_path / "b", tiny_store, "native")):
         broken.wait(serving)
         assert answer(broken) == (text, rows)
         status = broken.wait(lambda status: status["engine"]["backend"]["provider"] == "CPU")

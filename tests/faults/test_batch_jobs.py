@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import time
 from contextlib import contextmanager
 
 import jsonschema
@@ -16,8 +15,8 @@ from lab.daemons import driver
 from lab.daemons.group import GroupDevice
 from lab.models.importing import import_file
 from lab.models.tiny_encoders import write_encoder
-from tests.faults.test_forwarding import paused, post
-from tests.faults.test_swarm import poll
+from lab.waiting import until
+from tests.harness.trio import paused
 
 pytestmark = pytest.mark.swarm
 DOCUMENTS = 200
@@ -32,22 +31,15 @@ SCHEMA = {
 
 @contextmanager
 def running(store: Store, folder, model: str, budget_mb: int):
-    key, (api_port, *ports) = driver.new_key(), driver.free_ports(4)
-    devices = [GroupDevice(n, folder / f"d{n}", model=model, key=key) for n in range(3)]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("COELD_STORE", str(store.root))
-        for device, port in zip(devices, ports, strict=True):
-            device.configure(port, ports[0], budget_mb, threads=1)
-    devices[0].set(api={"tcp_port": api_port})
-    try:
-        yield devices, f"http://127.0.0.1:{api_port}"
-    finally:
-        driver.stop(devices)
+    fields, (port,) = {"model": model, "key": driver.new_key()}, driver.free_ports(1)
+    with driver.configured(folder, [budget_mb] * 3, store, GroupDevice, **fields) as devices:
+        devices[0].set(api={"tcp_port": port})
+        yield devices, f"http://127.0.0.1:{port}"
 
 
 async def share(devices, url: str, encoder: str) -> None:
     entry, documents = devices[0], [f"Note {n} is about {TOPICS[n % 4]}." for n in range(DOCUMENTS)]
-    keys = [post(entry, "/keys", {"add": name})[1]["key"] for name in ("batch", "person")]
+    keys = [entry.request("POST", "/keys", {"add": name})[1]["key"] for name in ("batch", "person")]
     batch, person = (
         openai.AsyncOpenAI(base_url=f"{url}/v1", api_key=key, max_retries=0) for key in keys
     )
@@ -74,24 +66,24 @@ async def share(devices, url: str, encoder: str) -> None:
         await asyncio.wait(tags, return_when=asyncio.FIRST_COMPLETED)
         vectors = [group.create_task(embedder.embed(encoder, text)) for text in documents]
         question = group.create_task(chat(person, "Is the light on?", max_tokens=2))
-        (await asyncio.to_thread(poll, embedding_member, 120)).kill()
+        (await asyncio.to_thread(until, embedding_member)).kill()
         await question
         assert sum(task.done() for task in tags) < DOCUMENTS / 2
         for device in devices:
             device.fault("slow", False)
     for task in tags:
         jsonschema.validate(json.loads(task.result().choices[0].message.content), SCHEMA)
-    together = post(entry, "/api/embed", {"model": encoder, "input": documents})[1]["embeddings"]
+    together = entry.request("POST", "/api/embed", {"model": encoder, "input": documents})[1][
+        "embeddings"
+    ]
     assert [task.result().embeddings[0] for task in vectors] == together
 
 
 def start(devices, encoder: str) -> None:
     devices[0].start()
-    poll(devices[0].status, 60)  # its engine is still starting
-    assert post(devices[0], "/api/embed", {"model": encoder, "input": "early"})[0] == 200
-    for device in devices[1:]:
-        device.start()
-    driver.wait_settled(devices, 3, time.monotonic())
+    until(devices[0].status)  # its engine is still starting
+    assert devices[0].request("POST", "/api/embed", {"model": encoder, "input": "early"})[0] == 200
+    driver.start(devices)
 
 
 def test_a_question_passes_a_batch_that_outlives_a_device(tiny_gguf, tmp_path) -> None:

@@ -11,9 +11,15 @@ from coeld.engine.model.work_speed import STALE_S
 from coeld.ui.cli import main
 from lab.daemons.busy import pinned_pair
 from lab.daemons.group import Chat
-from tests.faults.test_swarm import poll
+from lab.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.model, pytest.mark.swarm]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.model,
+    pytest.mark.swarm,
+    pytest.mark.timing,
+    pytest.mark.measured,
+]
 CUT_US = 50
 """With calls this cheap, the two form a group even where one core is nearly as fast alone."""
 
@@ -37,7 +43,7 @@ def test_a_busy_device_is_left_out_and_then_computes_again(granite_store, tmp_pa
             assert "It is left out" in said("status")
             assert "device-2 is now busy with other programs" in said("auction")
         turns.append(turn(0))
-        poll(lambda: "device-2 is busy" not in said("status"), 30)  # it may compute at 80 % before
+        until(lambda: "device-2 is busy" not in said("status"))  # it may compute at 80 % before
         measured_us = idle.wait()["engine"]["token"]["measured_us"]
     assert [len(each.details["devices"]) for each in turns] == [2, 1, 2]
     assert len({each.text for each in turns}) == 1

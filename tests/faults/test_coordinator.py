@@ -1,7 +1,7 @@
 """The coordinator of a group of real daemons is killed, hangs, stops or computes wrongly."""
 
 import subprocess
-from contextlib import closing, contextmanager
+from contextlib import closing
 
 import pytest
 
@@ -9,63 +9,24 @@ from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from lab.daemons import driver
-from lab.daemons.group import Chat, GroupDevice, roles
+from lab.daemons.group import Chat, roles
 from lab.models import tiny_gguf
 from lab.models.importing import import_file
-from tests.faults.test_swarm import poll
+from lab.waiting import until
+from tests.harness.groups import running, taken, tiny_store, wait_until_all_name
 
 pytestmark = pytest.mark.swarm
 LONG_PROMPT = "Tell me about the lighthouse. " * 25
 
 
-@contextmanager
-def running(store: Store, folder, model: str, count: int, share: float, deadline_ms: int = 0):
-    key, ports = driver.new_key(), driver.free_ports(count)
-    devices = [GroupDevice(n, folder / f"d{n}", model=model, key=key) for n in range(count)]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("COELD_STORE", str(store.root))
-        for device, port in zip(devices, ports, strict=True):
-            budget_mb = round(share * store.manifest(model).weights_bytes / 1e6)
-            device.configure(port, ports[0], budget_mb, threads=1)
-            if deadline_ms:
-                device.set(engine={"call_deadline_ms": deadline_ms})
-    try:
-        yield devices
-    finally:
-        driver.stop(devices)
-
-
-def tiny_store(folder, dated: bool = False) -> Store:
-    with pytest.MonkeyPatch.context() as patch:
-        date = "{{ strftime_now('%z') }}" * dated
-        patch.setattr(tiny_gguf, "CHAT_TEMPLATE", date + tiny_gguf.CHAT_TEMPLATE)
-        shape = {"layers": 4, "hidden": 256, "heads": 8, "kv_heads": 4, "width": 3072}
-        file = tiny_gguf.write_tiny_llama(folder / "tiny.gguf", context=4096, **shape)
-    import_file(store := Store(folder / "store"), file, "tiny")
-    return store
-
-
 @pytest.fixture(scope="module")
 def group(tmp_path_factory):
-    """Each device is in another time zone, which the model's prompts show. The deadline is long
-    enough for a busy machine."""
+    """Each device is in another time zone, which the model's prompts show."""
     folder = tmp_path_factory.mktemp("group")
-    with running(tiny_store(folder, dated=True), folder, "tiny", 3, 0.8, 4000) as devices:
+    with running(tiny_store(folder, dated=True), folder, "tiny", 3, 0.8) as devices:
         for device in devices:
             device.time_zone = f"AAA+{device.number}"
         yield devices
-
-
-def taken(devices, name: str) -> list[str]:
-    return [line for device in devices for line in device.take_lines(name)]
-
-
-def wait_until_all_name(devices, culprit, words: str) -> None:
-    def is_named(device) -> bool:
-        verdict = device.status()["verdict"]
-        return culprit.name in verdict["summary"] and words in verdict["summary"]
-
-    poll(lambda: all(map(is_named, devices)), 60)
 
 
 def test_a_burst_runs_on_one_coordinator_and_blames_nobody(group) -> None:
@@ -94,7 +55,7 @@ def test_an_uncached_answer_continues_from_its_copies(group, how: str) -> None:
     expected = Chat(entry, LONG_PROMPT, 130, cache_prompt=False).finish().text
     coordinator.fault("slow")
     chat = Chat(entry, LONG_PROMPT, 130, cache_prompt=False).until(5)
-    poll(lambda: not coordinator.status()["engine"]["stats"]["copying"])
+    coordinator.wait(lambda status: not status["engine"]["stats"]["copying"])
     taken(group, "opened")
     getattr(coordinator, how)()
     assert chat.finish().text == expected
@@ -126,6 +87,7 @@ def test_a_faulty_coordinator_is_replaced_at_every_member(group, fault, words) -
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_four_chats_with_granite_outlive_a_hang_and_a_kill(granite_store, tmp_path) -> None:
     def four_chats(entries) -> list[Chat]:
         topics = "the sea", "a mountain", "an old town", "a long winter"
@@ -135,7 +97,7 @@ def test_four_chats_with_granite_outlive_a_hang_and_a_kill(granite_store, tmp_pa
         command = driver.COELD, "status", "--socket", device.socket
         return " ".join(subprocess.run(command, capture_output=True, text=True).stdout.split())
 
-    with running(granite_store, tmp_path, driver.GRANITE, 4, 0.6, 1000) as devices:
+    with running(granite_store, tmp_path, driver.GRANITE, 4, 0.6) as devices:
         coordinator, successor, *others = members = roles(devices)
         expected = [chat.finish().text for chat in four_chats(members)]
 
@@ -146,7 +108,7 @@ def test_four_chats_with_granite_outlive_a_hang_and_a_kill(granite_store, tmp_pa
         assert [chat.finish().text for chat in chats] == expected
         assert {chat.details["coordinator"] for chat in chats} == {successor.name}
 
-        poll(lambda: coordinator.status()["engine"]["restarts"], 180)
+        until(lambda: coordinator.status()["engine"]["restarts"], within_s=180)
         coordinator.fault("hang", False)
         roles(devices)
         chats = [chat.until(5) for chat in four_chats([coordinator, *others, coordinator])]
@@ -174,7 +136,7 @@ def test_every_member_warns_while_a_conversation_is_beyond_its_copies(
     shape = {"layers": 4, "hidden": 256, "heads": 4, "kv_heads": 4, "width": 3072}
     file = tiny_gguf.write_tiny_llama(tmp_path / "tiny.gguf", context=32768, **shape)
     import_file(store := Store(tmp_path / "store"), file, "tiny")
-    with running(store, tmp_path, "tiny", 2, 0.8, 30_000) as devices:
+    with running(store, tmp_path, "tiny", 2, 0.8) as devices:
         for device in devices:
             device.set(engine={"kv_cache_mb": 16})
             device.set(**settings)
@@ -187,6 +149,6 @@ def test_every_member_warns_while_a_conversation_is_beyond_its_copies(
         assert warning not in said(entry)
         with closing(answer):
             next(answer)
-            poll(lambda: warning in (text := said(entry)) and cause in text, 120)
+            until(lambda: warning in (text := said(entry)) and cause in text)
             assert "of the latest conversation's" in said(coordinator)
-        poll(lambda: warning not in said(entry), 60)
+        until(lambda: warning not in said(entry))

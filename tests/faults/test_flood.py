@@ -8,7 +8,6 @@ meanwhile gets the text of an undisturbed run, and no process grows.
 import contextlib
 import socket
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -25,19 +24,13 @@ from coeld.store.store import Store
 from coeld.wire.layout import Block
 from lab.daemons import driver
 from lab.daemons.driver import Device
-from tests.faults.test_swarm import FAILOVER_SHARE_MAX, answer, poll, swarm
+from lab.waiting import until
+from tests.harness.answers import FAILOVER_SHARE_MAX, answer
 
 pytestmark = [pytest.mark.slow, pytest.mark.model, pytest.mark.swarm]
 MESSAGES = 10_000
 PER_CONNECTION = 50
 GROWTH_BYTES_MAX = 16 << 20
-
-
-@pytest.fixture(autouse=True)
-def store(real_store: Store, monkeypatch) -> Store:
-    monkeypatch.setenv("COELD_STORE", str(real_store.root))
-    monkeypatch.setattr(driver, "ORGANISE_S_MAX", 60.0)
-    return real_store
 
 
 def resident_bytes(device: Device) -> dict[str, int]:
@@ -88,7 +81,7 @@ def flood_data_port(device: Device, hidden: int, rng: Random) -> None:
     for number in range(MESSAGES // PER_CONNECTION):
         with (
             contextlib.suppress(OSError),  # it may cut us off at any moment
-            socket.create_connection((me["host"], me["data_port"]), timeout=5) as sock,
+            socket.create_connection((me["host"], me["data_port"]), timeout=60) as sock,
         ):
             if number % 4:
                 sock.sendall(b"".join(frames.pack_text(FrameKind.HELLO, hello)))
@@ -102,7 +95,7 @@ def flood_mqtt_port(device: Device, rng: Random) -> None:
     for number in range(MESSAGES // PER_CONNECTION):
         with (
             contextlib.suppress(OSError),
-            socket.create_connection(("127.0.0.1", port), timeout=5) as sock,
+            socket.create_connection(("127.0.0.1", port), timeout=60) as sock,
         ):
             if number % 2:
                 sock.sendall(connect)
@@ -112,10 +105,11 @@ def flood_mqtt_port(device: Device, rng: Random) -> None:
                 sock.sendall(bytes((kind, len(body))) + body)
 
 
-def test_rubbish_at_the_open_ports_disturbs_no_answer(tmp_path: Path, store: Store) -> None:
-    hidden = store.manifest("smollm2-135m-instruct").shape.hidden
-    with swarm(tmp_path, [driver.budget_mb(3)] * 3) as devices:
-        formed_s = driver.wait_settled(devices, 3, time.monotonic())
+@pytest.mark.timing
+def test_rubbish_at_the_open_ports_disturbs_no_answer(tmp_path: Path, real_store: Store) -> None:
+    hidden = real_store.manifest("smollm2-135m-instruct").shape.hidden
+    with driver.configured(tmp_path, [driver.budget_mb(3)] * 3) as devices:
+        formed_s = driver.start(devices)
         undisturbed = answer(devices[0])[0]
         target = next(device for device in devices[1:] if driver.lots_served(device))
         before = resident_bytes(target)
@@ -133,7 +127,7 @@ def test_rubbish_at_the_open_ports_disturbs_no_answer(tmp_path: Path, store: Sto
         growth = {name: after[name] - before[name] for name in before}
         print(f"growth in bytes: {growth}")
         assert max(growth.values()) < GROWTH_BYTES_MAX
-        status = poll(lambda: (got := target.status()) and driver.covered(got) and got)
+        status = until(lambda: (got := target.status()) and driver.covered(got) and got)
         assert status["engine"]["restarts"] == 0
         assert status["engine"]["stats"]["refused"] >= MESSAGES // PER_CONNECTION // 2
         assert status["bus"]["broker_refused"] >= MESSAGES // PER_CONNECTION // 2

@@ -6,7 +6,7 @@ import signal
 import socket
 import time
 from base64 import b64encode
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -23,67 +23,23 @@ from lab.daemons.driver import Device, UnixConnection
 from lab.models import tiny_gguf
 from lab.models.importing import import_file
 from lab.models.tiny_vision import IMAGES, write_seeing
-from tests.faults.test_swarm import poll
-from tests.harness import held_output
+from lab.waiting import until
+from tests.harness.trio import SAMPLED, TOPICS, Chat, Trio, paused, three_chats_outlive_a_device
 
 pytestmark = pytest.mark.swarm
-TOPICS = "the sea", "a mountain", "an old town"
-SAMPLED = {"temperature": 1.0, "seed": 7}
 LONG = SAMPLED | {"logit_bias": {0: -100, 2: -100}}
 """The tiny model's end tokens are ruled out."""
-PATIENT_MS = 30_000
-"""On a busy machine, no member may seem silent unless the test has stopped it."""
 SCHEMA = {"type": "array", "items": {"enum": ["north", "south"]}, "minItems": 9, "maxItems": 12}
 CONVERSATIONS = "state/prefix-cache/conversations"
 Json = dict[str, Any]
 
 
-class Trio:
-    """Runs three daemons with room for the whole model each."""
-
-    def __init__(self, devices: Sequence[Device], folder: Path) -> None:
-        self.devices, self.entry = devices, devices[0]
-        self.hold = held_output.prepare(folder / "site")
-
-    def start(self) -> None:
-        """Start those that do not run, and wait until each answers alone."""
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("PYTHONPATH", str(self.hold.parent), prepend=os.pathsep)
-            for device in self.devices:
-                if device.process is None or device.process.poll() is not None:
-                    device.start()
-        driver.wait_settled(self.devices, 3, time.monotonic())
-        poll(lambda: all(map(answers_alone, self.devices)), driver.ORGANISE_S_MAX)
-
-    def named(self, name: str) -> Device:
-        return next(device for device in self.devices if device.name == name)
-
-    def coordinators(self) -> list[str]:
-        """Name the coordinator of each of the entry's requests, oldest first."""
-        return [one.get("coordinator", self.entry.name) for one in self.entry.status()["requests"]]
-
-
-def answers_alone(device: Device) -> bool:
-    node = device.status()["node"]
-    is_whole = all(each["serving"] == node["routes"]["total"] for each in node["members"])
-    knows_of_pause = any(each["sparing"] for each in node["members"])
-    return is_whole and not knows_of_pause and [*node["routes"]["primary"]] == [node["me"]]
-
-
 @contextmanager
-def running(store: Store, folder: Path, model: str, deadline_ms: int) -> Iterator[Trio]:
-    key, ports = driver.new_key(), driver.free_ports(3)
-    trio = Trio([Device(n, folder / f"d{n}", model=model, key=key) for n in (1, 2, 3)], folder)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("COELD_STORE", str(store.root))
-        for device, port in zip(trio.devices, ports, strict=True):
-            device.configure(port, ports[0], 200, threads=1)
-            device.set(engine={"call_deadline_ms": deadline_ms, "prefix_cache_disk_mb": 50})
-    try:
-        trio.start()
+def running(store: Store, folder: Path, model: str) -> Iterator[Trio]:
+    options = {"settings": {"engine": {"prefix_cache_disk_mb": 50}}, "key": driver.new_key()}
+    with driver.configured(folder, [200] * 3, store, model=model, **options) as devices:
+        (trio := Trio(devices, folder)).start()
         yield trio
-    finally:
-        driver.stop(trio.devices)
 
 
 @pytest.fixture(scope="module")
@@ -101,7 +57,7 @@ def dated_store(tmp_path_factory) -> Store:
 
 @pytest.fixture(scope="module")
 def shared_trio(dated_store, tmp_path_factory) -> Iterator[Trio]:
-    with running(dated_store, tmp_path_factory.mktemp("trio"), "tiny", PATIENT_MS) as trio:
+    with running(dated_store, tmp_path_factory.mktemp("trio"), "tiny") as trio:
         yield trio
 
 
@@ -110,73 +66,6 @@ def trio(shared_trio) -> Iterator[Trio]:
     shared_trio.start()
     yield shared_trio
     shared_trio.hold.unlink(missing_ok=True)
-
-
-class Chat:
-    """Streams one answer. The constructor returns when its first text has arrived."""
-
-    def __init__(self, device: Device, topic: str, tokens: int = 60, **options: Any) -> None:
-        prompt = f"Write a story about {topic}."
-        self._stream = driver.stream(device.socket, prompt, tokens, model=device.model, **options)
-        self._chunks: list[Json] = []
-        while not self._text():
-            self._chunks.append(next(self._stream))
-
-    def _text(self) -> str:
-        return "".join(c["delta"].get("content") or "" for k in self._chunks for c in k["choices"])
-
-    def finish(self) -> str:
-        self._chunks += self._stream
-        self.usage = self._chunks[-1]["usage"]
-        return self._text()
-
-    def close(self) -> None:
-        self._stream.close()
-
-
-def post(device: Device, path: str, body: Json) -> tuple[int, Json]:
-    with closing(UnixConnection(device.socket)) as connection:
-        connection.request("POST", path, json.dumps(body))
-        response = connection.getresponse()
-        return response.status, json.loads(response.read())
-
-
-@contextmanager
-def paused(device: Device) -> Iterator[None]:
-    """A paused device forwards all its requests."""
-
-    def is_paused() -> bool:
-        node = device.status()["node"]
-        return next(each["sparing"] for each in node["members"] if each["node"] == node["me"])
-
-    assert post(device, "/pause", {})[0] == 200
-    try:
-        poll(is_paused)
-        yield
-    finally:
-        post(device, "/resume", {})
-        poll(lambda: not is_paused())
-
-
-def three_chats_outlive_a_device(trio: Trio, **options: Any) -> None:
-    entry, alone = trio.entry, []
-    for topic in TOPICS:
-        chat = Chat(entry, topic, cache_prompt=False, **options)
-        alone.append(chat.finish())
-        assert chat.usage["x_coeld"]["devices"] == [entry.name]
-
-    trio.hold.touch()
-    chats = [Chat(entry, topic, **options) for topic in TOPICS]
-    coordinators = trio.coordinators()
-    assert sorted(coordinators) == [device.name for device in trio.devices]
-    trio.named(victim := coordinators[2]).kill()
-    trio.hold.unlink()
-
-    assert [chat.finish() for chat in chats] == alone
-    *undisturbed, moved = (chat.usage["x_coeld"] for chat in chats)
-    assert [each["devices"] for each in undisturbed] == [[name] for name in coordinators[:2]]
-    assert moved["devices"] == [moved["coordinator"], victim]
-    assert len(moved["stalls"]) == 1
 
 
 def test_a_request_is_counted_where_it_arrives_and_cancelled_where_it_runs(trio) -> None:
@@ -190,18 +79,18 @@ def test_a_request_is_counted_where_it_arrives_and_cancelled_where_it_runs(trio)
         coordinator = trio.named(trio.coordinators()[1])
         assert coordinator is not trio.entry
         endless.close()
-        poll(lambda: len(trio.coordinators()) == 1)
+        until(lambda: len(trio.coordinators()) == 1)
 
         def is_free_again() -> bool:
             """Of two idle members, the same one is always chosen."""
             body = {"prompt": "Hi", "max_tokens": 256, "stop": [*"abcdefgh"], "stream": False}
-            usage = post(trio.entry, "/v1/completions", body)[1]["usage"]
+            usage = trio.entry.request("POST", "/v1/completions", body)[1]["usage"]
             answers.append(usage)
             return usage["x_coeld"]["coordinator"] == coordinator.name
 
         answers: list[Json] = []
-        poll(is_free_again)
-        code, reply = post(trio.entry, "/v1/completions", {"prompt": "word " * 2000})
+        until(is_free_again)
+        code, reply = trio.entry.request("POST", "/v1/completions", {"prompt": "word " * 2000})
         assert (code, reply["error"]["code"]) == (400, "context_length_exceeded")
     after = asked()
     assert after[0]["requests"] - before[0]["requests"] == 2 + len(answers)
@@ -223,13 +112,13 @@ def test_the_next_turn_is_cached_at_any_member(trio) -> None:
     messages = [{"role": "user", "content": "Tell me about the lighthouse. " * 28}]
     for turn, device in enumerate(trio.devices):
         body = {"messages": messages, "max_tokens": 1}
-        usage = post(device, "/v1/chat/completions", body)[1]["usage"]
+        usage = device.request("POST", "/v1/chat/completions", body)[1]["usage"]
         assert usage["x_coeld"]["coordinator"] == trio.entry.name
         cached_tokens = usage["prompt_tokens_details"]["cached_tokens"]
         assert not turn or cached_tokens > 0.9 * usage["prompt_tokens"]
         messages += [{"role": "assistant", "content": "Yes"}, {"role": "user", "content": "On"}]
     for device in trio.devices:  # all learn the dates of chats, and save the first at once
-        poll(lambda folder=device.folder / CONVERSATIONS: [*folder.glob("*.json")])
+        until(lambda folder=device.folder / CONVERSATIONS: [*folder.glob("*.json")])
 
 
 def test_three_chats_at_one_address_outlive_a_device(trio) -> None:
@@ -250,11 +139,11 @@ def test_a_member_that_returns_learns_the_dates_of_conversations(trio, dated_sto
     def answer(device: Device, first: str) -> list[Json]:
         texts = zip(("user", "assistant", "user"), (first, "Monday", "Sure?"), strict=True)
         messages = [{"role": role, "content": text} for role, text in texts]
-        return post(device, "/tokenize", {"messages": messages})[1]["tokens"]
+        return device.request("POST", "/tokenize", {"messages": messages})[1]["tokens"]
 
     remembered = answer(saver, question.content)
     assert remembered[:8] != answer(saver, "Which day is it?")[:8]
-    poll(lambda: all(answer(each, question.content) == remembered for each in trio.devices))
+    until(lambda: all(answer(each, question.content) == remembered for each in trio.devices))
 
 
 def streamed(device: Device, path: str, body: Json, stack: ExitStack) -> Iterator[Json]:
@@ -310,7 +199,7 @@ def test_every_protocol_continues_with_the_same_text(trio) -> None:
             return ["".join(map(*each)) for each in zip(readers, streams, strict=True)]
 
     def kill_both() -> None:
-        poll(
+        until(
             lambda: [r["state"] for r in entry.status()["requests"]] == ["decode"] * len(protocols)
         )
         assert entry.name not in trio.coordinators()
@@ -328,8 +217,9 @@ def test_every_protocol_continues_with_the_same_text(trio) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", ["agent", "engine"])
+@pytest.mark.timing
 def test_a_stuck_member_is_left_out_until_it_answers_again(dated_store, tmp_path, part) -> None:
-    with running(dated_store, tmp_path, "tiny", 2000) as trio:
+    with running(dated_store, tmp_path, "tiny") as trio:
         alone = Chat(trio.entry, "a town", **LONG).finish()
         trio.hold.touch()
         with closing(Chat(trio.entry, "the sea", **LONG)):
@@ -337,12 +227,12 @@ def test_a_stuck_member_is_left_out_until_it_answers_again(dated_store, tmp_path
             stuck = trio.named(trio.coordinators()[1])
             os.kill(pid := stuck.status()[part]["pid"], signal.SIGSTOP)
             try:
-                poll(lambda: trio.coordinators()[1] != stuck.name)
+                until(lambda: trio.coordinators()[1] != stuck.name)
                 with closing(Chat(trio.entry, "a hill", **LONG)):
                     assert stuck.name not in trio.coordinators()
             finally:
                 os.kill(pid, signal.SIGCONT)
-            poll(lambda: not trio.entry.status()["health"])
+            until(lambda: not trio.entry.status()["health"])
             trio.hold.unlink()
             assert chat.finish() == alone
         who = "its agent" if part == "agent" else "it"
@@ -389,7 +279,7 @@ def test_an_answer_about_an_image_is_forwarded_and_continued(tmp_path) -> None:
         messages = [{"role": "user", "content": content}]
         return Chat(trio.entry, "", 40, messages=messages, **varied, **options)
 
-    with running(store, tmp_path, "seeing", PATIENT_MS) as trio:
+    with running(store, tmp_path, "seeing") as trio:
         first, second = (about(image, cache_prompt=False).finish() for image in IMAGES)
         assert first != second
         trio.hold.touch()

@@ -1,6 +1,5 @@
 """A real daemon with `engine.gpu` set: on SwiftShader, and without any driver."""
 
-import sys
 import time
 from contextlib import suppress
 from unittest.mock import patch
@@ -8,20 +7,18 @@ from unittest.mock import patch
 import psutil
 import pytest
 
-from lab.daemons.agents import running, serving
-from tests.fakes.agents import Device
+from lab.daemons.agents import Daemon, running, serving
 from tests.harness import swiftshader
 
 pytestmark = [pytest.mark.swarm, pytest.mark.slow]
-DAEMON = sys.executable, "-m", "coeld", "up", "--config"
 
 
-def daemon(tmp_path, store, mode: str) -> Device:
+def daemon(tmp_path, store, mode: str) -> Daemon:
     engine = {"gpu": mode, "threads": 1}
-    return Device(tmp_path / "d", store.root, memory={"budget_mb": 100}, engine=engine)
+    return Daemon(tmp_path / "d", store.root, memory={"budget_mb": 100}, engine=engine)
 
 
-def answer(device: Device) -> tuple[str, bool]:
+def answer(device: Daemon) -> tuple[str, bool]:
     """Its text, and whether its usage names a GPU."""
     ask = {"prompt": "the", "max_tokens": 3, "temperature": 0, "cache_prompt": False}
     code, reply = device.request("POST", "/v1/completions", {"model": "tiny", **ask})
@@ -33,7 +30,7 @@ def offer(status):
     return status["node"]["members"][0]["gpu"]
 
 
-def gpu_workers(device: Device) -> list[psutil.Process]:
+def gpu_workers(device: Daemon) -> list[psutil.Process]:
     """Leave out a worker that measures the kernels, which comes and goes."""
     (engine,), found = device.children(), []
     for worker in engine.children():
@@ -43,12 +40,13 @@ def gpu_workers(device: Device) -> list[psutil.Process]:
     return found
 
 
+@pytest.mark.timing
 def test_a_daemon_offers_its_gpu_and_outlives_it(tmp_path, tiny_store) -> None:
     device = daemon(tmp_path, tiny_store, "on")
     began_s = time.monotonic()
     with (
         patch.dict("os.environ", swiftshader.environment()),
-        running(device, command=DAEMON),
+        running(device),
     ):
         status = device.wait(lambda status: serving(status) and offer(status))
         start_s = time.monotonic() - began_s
@@ -74,7 +72,7 @@ def test_a_daemon_offers_its_gpu_and_outlives_it(tmp_path, tiny_store) -> None:
 def test_a_daemon_without_a_driver_answers_and_says_why(tmp_path, tiny_store) -> None:
     device = daemon(tmp_path, tiny_store, "auto")
     no_driver = {"VK_DRIVER_FILES": str(tmp_path / "none.json"), "CUDA_VISIBLE_DEVICES": ""}
-    with patch.dict("os.environ", no_driver), running(device, command=DAEMON):
+    with patch.dict("os.environ", no_driver), running(device):
         status = device.wait(serving)
         assert (status["engine"]["gpu"]["state"], offer(status)) == ("unavailable", None)
         assert not answer(device)[1]

@@ -59,7 +59,7 @@ def chat(device: Device, messages: list, reading: Event | None = None, **options
 def start(devices: list[Device]) -> None:
     for device in devices:
         device.start()
-    driver.wait_quiet(devices)
+    driver.drain(devices)
 
 
 @pytest.fixture

@@ -9,12 +9,10 @@ import pytest
 
 from coeld.store.store import Store, default_store
 from lab.daemons import driver
-from lab.daemons.agents import running, serving
+from lab.daemons.agents import Daemon, running, serving
 from lab.models.drawn_images import MODEL, cases
-from tests.api.test_page import ANSWERED, ask
-from tests.clients.conftest import COMMAND
-from tests.fakes.agents import Device
 from tests.harness.browser import FOUND, Browser
+from tests.harness.page import ANSWERED, ask
 
 pytestmark = [pytest.mark.swarm, pytest.mark.slow]
 FIRST, SECOND = "What color is the house?", "Describe the picture in detail."
@@ -59,23 +57,22 @@ def test_a_second_question_outlives_a_device(tmp_path) -> None:
     [*cases()][3][0].save(photo := tmp_path / "photo.jpg")
     http, mqtt = driver.free_ports(2)
     both = {"memory": {"budget_mb": 130}, "model": {"name": MODEL}}
-    both["engine"] = {"threads": 1, "call_deadline_ms": 5000}
-    one = Device(
+    both["engine"] = {"threads": 1}
+    one = Daemon(
         tmp_path / "one", store.root, api={"tcp_port": http}, network={"mqtt_port": mqtt}, **both
     )
-    two = Device(
+    two = Daemon(
         tmp_path / "two", tmp_path / "store", swarm={"neighbours": [f"127.0.0.1:{mqtt}"]}, **both
     )
-    for each in (one, two):
-        (state := each.folder / "state").mkdir(mode=0o700)
-        (state / "calibration.json").write_bytes(driver.calibration(1))
     url, fetched = f"http://127.0.0.1:{http}", Store(tmp_path / "store")
     with (
-        running(one, two, command=COMMAND),
+        running(one, two),
         openai.OpenAI(base_url=f"{url}/v1", api_key="-") as client,
     ):
-        one.wait(shared, WAIT_S)
-        two.wait(lambda _: all(map(fetched.has, store.manifest(MODEL).vision.blobs())), WAIT_S)
+        one.wait(shared, within_s=WAIT_S)
+        two.wait(
+            lambda _: all(map(fetched.has, store.manifest(MODEL).vision.blobs())), within_s=WAIT_S
+        )
         by_ollama(url, photo.read_bytes())
         if FOUND:
             by_page(url, photo, tmp_path / "profile")

@@ -1,4 +1,4 @@
-"""Real daemons at the default deadline meet faults that last, and disks that stall."""
+"""Real daemons meet faults that last, and disks that stall."""
 
 import json
 import os
@@ -13,8 +13,8 @@ import pytest
 from lab.daemons import driver
 from lab.daemons.card import NoCard, card
 from lab.daemons.group import Chat, roles
-from tests.faults.test_coordinator import running, taken, tiny_store, wait_until_all_name
-from tests.faults.test_swarm import poll
+from lab.waiting import until
+from tests.harness.groups import running, taken, tiny_store, wait_until_all_name
 
 pytestmark = pytest.mark.swarm
 
@@ -71,7 +71,7 @@ def test_a_hung_engine_is_killed_and_the_log_says_why(group, fault: str) -> None
     faulty, entry, _third = group
     faulty.fault(fault)
     Chat(entry, "A story", 10).finish()
-    poll(lambda: "coeld kills its engine, because it has made no progress" in faulty.log, 120)
+    until(lambda: "coeld kills its engine, because it has made no progress" in faulty.log)
     faulty.fault(fault, False)
     roles(group)
     assert restarts(group) == [1, 0, 0]
@@ -93,6 +93,7 @@ def test_a_rank_that_always_miscomputes_restarts_one_long_prompt_once(group) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3], ids=["one", "all"])
+@pytest.mark.timing
 def test_engines_that_are_stopped_for_40_s_are_not_killed(group, count: int) -> None:
     entry = group[1]
     expected = Chat(entry, "A story", 100).finish().text
@@ -116,7 +117,7 @@ def test_a_replica_is_blamed_for_a_nan_only_if_another_succeeds(tmp_path, count:
         for device in devices:
             (device.state / "calibration.json").write_bytes(driver.calibration(1))
             device.start()
-        driver.wait_quiet(devices)
+        driver.drain(devices)
         asked = driver.coordinator_of(devices[0], devices)
         for device in [asked] if count == 1 else devices:
             device.fault("nan")
@@ -152,6 +153,7 @@ def stalling(cards, seed: int):
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_granite_outlives_stalling_cards_a_wrong_board_and_a_kill(granite_store, tmp_path) -> None:
     prompt = " ".join(f"Ship {n} left the harbour on day {n * 7 % 365}." for n in range(215))
     with ExitStack() as stack:
@@ -172,7 +174,7 @@ def test_granite_outlives_stalling_cards_a_wrong_board_and_a_kill(granite_store,
             killed.kill()
             assert chat.finish().text == undisturbed.text
         wait_until_all_name([coordinator, entry], wrong, "Wrong results")
-        poll(lambda: f"{killed.name} away" in shown(entry, "status"))
+        until(lambda: f"{killed.name} away" in shown(entry, "status"))
         status = shown(entry, "status")
         assert f"{wrong.name} failing" in status
         assert all(f"{each.name} active" in status for each in (coordinator, entry)), status

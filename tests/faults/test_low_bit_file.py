@@ -39,7 +39,7 @@ def test_the_answer_is_the_same_through_a_kill(tmp_path: Path, monkeypatch) -> N
     try:
         for device in devices:
             device.start()
-        driver.wait_quiet(devices)
+        driver.drain(devices)
         driver.check_swarm(devices)
         victim = max(devices, key=driver.lots_served)
         asked = next(device for device in devices if device is not victim)

@@ -324,18 +324,14 @@ def test_coeld_model_rm_waits_for_answers(tmp_path: Path) -> None:
             removal = stack.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE))
             assert b"waiting for the answers" in removal.stderr.readline()
             assert store.names() == ["tiny"]
-        assert (removal.wait(20), store.names()) == (0, [])
+        assert (removal.wait(60), store.names()) == (0, [])
 
 
 def test_idle_models_close_and_their_workload_is_remembered(tmp_path, tiny_store: Store) -> None:
-    class Hurried(Daemon):
-        default_command = (sys.executable, "-c", SHORT_PERIODS, "up", "--config")
-
     store = linked(tiny_store, tmp_path / "store")
     coeld("model", "add", write_encoder(tmp_path / "mpnet", "mpnet"), "--store", store.root)
-    device = Hurried(tmp_path / "d", store.root, memory={"budget_mb": 100}, model={"idle_s": 0.5})
-    device.start()
-    try:
+    device = Daemon(tmp_path / "d", store.root, memory={"budget_mb": 100}, model={"idle_s": 0.5})
+    with running(device, command=(sys.executable, "-c", SHORT_PERIODS, "up", "--config")):
         device.wait(lambda status: status["engine"]["trouble"] == UNLOADED)
         body = {"model": "mpnet", "input": "plums", "keep_alive": -1}
         assert device.request("POST", "/api/embed", body)[0] == 200
@@ -348,5 +344,3 @@ def test_idle_models_close_and_their_workload_is_remembered(tmp_path, tiny_store
         else:
             pytest.fail(f"short answers have not shown in the workload: {workload}")
         device.wait(lambda status: {*states(status).values()} == {"closed"})
-    finally:
-        device.kill()

@@ -8,14 +8,14 @@ import pytest
 from coeld.store.encoders import Encoders
 from coeld.store.store import Store
 from coeld.ui.cli import main
+from lab.daemons.agents import Daemon
 from lab.daemons.several_models import coeld, swarm_of
 from lab.models.tiny_encoders import write_encoder
-from tests.fakes.agents import Device
 
 pytestmark = [pytest.mark.slow, pytest.mark.swarm]
 
 
-def complete(device: Device, model: str) -> str:
+def complete(device: Daemon, model: str) -> str:
     asked = {"model": model, "prompt": "One two three", "temperature": 0, "max_tokens": 12}
     status, answer = device.request("POST", "/v1/completions", asked)
     assert status == 200, answer

@@ -4,38 +4,26 @@ import os
 import re
 import subprocess
 import sys
-import time
 from contextlib import closing
 
 import pytest
 
 from coeld.engine.model.offload.offloader import SAMPLE_PASSES
-from coeld.store.store import Store
 from lab.daemons import driver
 from lab.daemons.driver import COELD, UnixConnection
 from lab.models.importing import linked
 from lab.network import cgroups
+from lab.waiting import until
 from tests.conftest import REAL_MODEL
-from tests.faults.test_swarm import answer, poll, swarm
+from tests.harness.answers import answer
 
-pytestmark = [pytest.mark.model, pytest.mark.swarm]
+pytestmark = [pytest.mark.model, pytest.mark.swarm, pytest.mark.usefixtures("real_store")]
 THIRD_MB = 66
 """Three such devices hold the model, two do not."""
 
 
-@pytest.fixture(autouse=True)
-def store(real_store: Store, monkeypatch) -> Store:
-    monkeypatch.setenv("COELD_STORE", str(real_store.root))
-    return real_store
-
-
 def offload(device: driver.Device) -> dict:
-    return poll(device.status)["engine"]["stats"]["offload"]
-
-
-def settled(devices: list[driver.Device]) -> list[driver.Device]:
-    driver.wait_settled(devices, len(devices), time.monotonic())
-    return devices
+    return until(device.status)["engine"]["stats"]["offload"]
 
 
 def test_bench_counts_only_the_weights_in_memory_as_resident() -> None:
@@ -51,8 +39,8 @@ def test_bench_counts_only_the_weights_in_memory_as_resident() -> None:
 
 
 def test_one_device_answers_from_disk_and_says_what_that_costs(tmp_path) -> None:
-    with swarm(tmp_path, [100]) as (device,):
-        settled([device])
+    with driver.configured(tmp_path, [100]) as (device,):
+        driver.start([device])
         assert "blue" in answer(device, tokens=24)[0]
         assert 0.1 < offload(device)["hit_rate"] < 0.9
         assert device.status()["engine"]["stats"]["weights_bytes"] <= 100e6
@@ -65,13 +53,13 @@ def test_one_device_answers_from_disk_and_says_what_that_costs(tmp_path) -> None
 
 
 @pytest.mark.slow
-def test_a_plan_of_the_running_swarm_uses_the_measured_miss_rate(tmp_path, store) -> None:
-    manifest = store.manifest(REAL_MODEL)
-    with swarm(tmp_path, [100]) as (device,):
-        settled([device])
+def test_a_plan_of_the_running_swarm_uses_the_measured_miss_rate(tmp_path, real_store) -> None:
+    manifest = real_store.manifest(REAL_MODEL)
+    with driver.configured(tmp_path, [100]) as (device,):
+        driver.start([device])
         no_end = {"logit_bias": dict.fromkeys(manifest.eos_tokens, -100)}
         assert [*driver.stream(device.socket, "Tell me a story.", 2 * SAMPLE_PASSES - 1, **no_end)]
-        exponent = poll(lambda: device.status()["node"]["routes"]["miss_exponent"])
+        exponent = until(lambda: device.status()["node"]["routes"]["miss_exponent"])
         words = COELD, "plan", "--swarm", "--socket", device.socket
         said = subprocess.run(words, capture_output=True, text=True, check=False).stdout
         assert f"x^{exponent:g}, as this swarm has measured" in " ".join(said.split())
@@ -79,8 +67,9 @@ def test_a_plan_of_the_running_swarm_uses_the_measured_miss_rate(tmp_path, store
 
 @pytest.mark.slow
 def test_two_of_three_devices_are_killed_and_the_text_is_the_same(tmp_path) -> None:
-    with swarm(tmp_path, [THIRD_MB] * 3) as devices:
-        asker, *victims = settled(devices)
+    with driver.configured(tmp_path, [THIRD_MB] * 3) as devices:
+        driver.start(devices)
+        asker, *victims = devices
         expected = answer(asker)[0]
         assert not offload(asker)["lots"]
         for victim in victims:
@@ -89,30 +78,23 @@ def test_two_of_three_devices_are_killed_and_the_text_is_the_same(tmp_path) -> N
 
 
 @pytest.mark.slow
-def test_a_damaged_expert_is_fetched_again_and_the_answer_goes_on(tmp_path, store, monkeypatch):
-    own = [linked(store, tmp_path / f"store{n}") for n in range(2)]
-    devices, ports = (
-        [driver.Device(n + 1, tmp_path / f"d{n}") for n in range(2)],
-        driver.free_ports(2),
-    )
-    for device, port, each in zip(devices, ports, own, strict=True):
-        monkeypatch.setenv("COELD_STORE", str(each.root))
-        device.configure(port, ports[0], 45, threads=1)
-        device.start()
-    try:
-        asker = max(settled(devices), key=lambda device: offload(device)["lots"])
+def test_a_damaged_expert_is_fetched_again_and_the_answer_goes_on(tmp_path, real_store):
+    own = [linked(real_store, tmp_path / f"store{n}") for n in range(2)]
+    with driver.configured(tmp_path, [45] * 2) as devices:
+        for device, each in zip(devices, own, strict=True):
+            device.set(device={"store_dir": each.root})
+        driver.start(devices)
+        asker = max(devices, key=lambda device: offload(device)["lots"])
         damaged = own[devices.index(asker)]
-        expected, manifest = answer(asker, tokens=40)[0], store.manifest(REAL_MODEL)
+        expected, manifest = answer(asker, tokens=40)[0], real_store.manifest(REAL_MODEL)
         layer = asker.status()["node"]["owners"][asker.status()["node"]["me"]][0][0]
         for ref in (refs := manifest.experts[layer]):
             damaged.blob_path(ref).unlink()
             damaged.blob_path(ref).write_bytes(bytes(ref.bytes))
         assert answer(asker, tokens=40)[0] == expected
-        poll(lambda: any(map(damaged.read, refs)))  # the answer need not wait for the fetch
+        until(lambda: any(map(damaged.read, refs)))  # the answer need not wait for the fetch
         assert asker.status()["weights"]["fetched_bytes"] > 0
         assert asker.status()["engine"]["restarts"] == 0
-    finally:
-        driver.stop(devices)
 
 
 @pytest.mark.slow
@@ -124,15 +106,14 @@ def test_a_control_group_shrinks_below_the_model_and_grows_again(tmp_path, monke
     device, (port,) = driver.Device(1, tmp_path, model=driver.GRANITE), driver.free_ports(1)
     device.configure(port, port, 0, threads=2)
     try:
-        device.start()
-        settled([device])
+        driver.start([device])
         expected = ask_granite(device)
         for limit_mb in range(1700, 1100, -50):
             shrink(group, device, limit_mb * 10**6)
         assert offload(device)["lots"]
         assert ask_granite(device) == expected
         group.limit(0)
-        poll(lambda: not offload(device)["lots"])
+        until(lambda: not offload(device)["lots"])
         assert ask_granite(device) == expected
         assert (group.oom_kills(), device.status()["engine"]["restarts"]) == (0, 0)
     finally:
@@ -160,8 +141,7 @@ def test_a_sudden_cut_of_memory_is_named_and_outlived(tmp_path) -> None:
     device.configure(port, port, 0, threads=2)
     device.prefix = "sh", "-c", 'echo 0 > "$0/cgroup.procs" && exec "$@"', str(group.memory)
     try:
-        device.start()
-        settled([device])
+        driver.start([device])
         expected = answer(device, tokens=8)[0]
         taking = [*device.prefix, sys.executable, "-Sc", TAKE_MEMORY, "620"]
         with subprocess.Popen(taking, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
@@ -181,10 +161,10 @@ def shrink(group: cgroups.Group, device: driver.Device, limit_bytes: int) -> Non
     def kv_limit_bytes() -> int:
         return device.status()["engine"]["stats"]["kv_limit_bytes"]
 
-    poll(lambda: in_use_bytes(group) < limit_bytes - 60e6)  # or the kernel kills at once
+    until(lambda: in_use_bytes(group) < limit_bytes - 60e6)  # or the kernel kills at once
     before = kv_limit_bytes()
     group.limit(limit_bytes)
-    poll(lambda: abs(kv_limit_bytes() - before) > 10e6)
+    until(lambda: abs(kv_limit_bytes() - before) > 10e6)
 
 
 def ask_granite(device: driver.Device) -> str:

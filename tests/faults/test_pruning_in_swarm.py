@@ -31,7 +31,7 @@ def test_one_device_measures_and_the_other_still_prunes_after_a_restart(tmp_path
         before = usage(first, kl_budget=0.2)["pruning"]
         assert (before["pruned"], "being measured" in before["reason"]) == (False, True)
 
-        status = second.wait(lambda status: status["node"]["pruning"]["schedules"], 120)
+        status = second.wait(lambda status: status["node"]["pruning"]["schedules"])
         experts = status["node"]["pruning"]["schedules"][-1]["experts"]
         assert status["node"]["model"]["hash"] == manifest.hash
         second.wait(lambda _status: [*(second.folder / "state/pruning").glob("*.json")])
@@ -55,6 +55,6 @@ def test_one_device_measures_and_the_other_still_prunes_after_a_restart(tmp_path
         assert re.search(r"tokens saved \d+% of the prompt's expert work", capsys.readouterr().err)
 
         assert usage(second, PROMPT * 11, kl_budget=0.2)["pruning"]["pages"] == 0
-        second.wait(lambda status: status["node"]["pruning"]["schedules"][-1]["page_percent"], 120)
+        second.wait(lambda status: status["node"]["pruning"]["schedules"][-1]["page_percent"])
         coeld(*asked[:2], "some more words " * 150, *asked[3:], "--socket", second.socket)
         assert re.search(r"\d+%\s+of\s+their\s+reads\s+of\s+KV", capsys.readouterr().err)

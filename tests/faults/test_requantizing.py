@@ -8,18 +8,12 @@ import pytest
 from coeld.store.store import Store
 from lab.daemons import driver
 from lab.daemons.driver import Device
+from lab.waiting import until
 from tests.conftest import REAL_MODEL
-from tests.faults.test_swarm import PROMPT, largest, poll
+from tests.harness.answers import PROMPT, largest
 
 pytestmark = [pytest.mark.slow, pytest.mark.model, pytest.mark.swarm]
 TOKENS = 120
-
-
-@pytest.fixture(autouse=True)
-def store(real_store: Store, monkeypatch) -> Store:
-    monkeypatch.setenv("COELD_STORE", str(real_store.root))
-    monkeypatch.setattr(driver, "ORGANISE_S_MAX", 60.0)
-    return real_store
 
 
 def requantized(device: Device) -> int:
@@ -28,21 +22,15 @@ def requantized(device: Device) -> int:
 
 
 def test_a_swarm_that_became_too_small_answers_on_in_fewer_bits_and_gets_them_back(
-    tmp_path: Path, store: Store
+    tmp_path: Path, real_store: Store
 ) -> None:
-    manifest = store.manifest(REAL_MODEL)
+    manifest = real_store.manifest(REAL_MODEL)
     experts = manifest.shape.layers * manifest.shape.experts
     layer_bytes = manifest.shape.experts * manifest.demand().lot_bytes
     # Three devices hold 36 layers of 30, two 24: they lack the room of 6.
     budget_mb = (manifest.demand().trunk_bytes + int(12.2 * layer_bytes)) // 10**6 + 1
-    devices = [Device(n, tmp_path / f"d{n}", requantize=True, offload=False) for n in (1, 2, 3)]
-    ports = driver.free_ports(3)
-    for device, port in zip(devices, ports, strict=True):
-        device.configure(port, ports[0], budget_mb, threads=1)
-    try:
-        for device in devices:
-            device.start()
-        driver.wait_settled(devices, 3, time.monotonic())
+    with driver.configured(tmp_path, [budget_mb] * 3, requantize=True, offload=False) as devices:
+        driver.start(devices)
         victim = largest(devices)
         asker, other = (device for device in devices if device is not victim)
         pieces, reason, usage, last, silence_s = 0, "", {}, time.monotonic(), 0.0
@@ -62,16 +50,14 @@ def test_a_swarm_that_became_too_small_answers_on_in_fewer_bits_and_gets_them_ba
         assert (told["of"], told["bits"]) == (experts, 4)
         assert 0 < told["experts"] <= experts
         # The answer tells the most that were; what had to be only on the way is restored.
-        left = poll(lambda: requantized(asker) == requantized(other) and requantized(asker))
+        left = until(lambda: requantized(asker) == requantized(other) and requantized(asker))
         assert 0 < left <= told["experts"]
-        assert poll(asker.status)["node"]["routes"]["missing_bytes"] == 0
+        assert until(asker.status)["node"]["routes"]["missing_bytes"] == 0
         for device in (asker, other):  # what the engines hold is what the budget allows
-            held = poll(device.status)["engine"]["stats"]["weights_bytes"]
+            held = until(device.status)["engine"]["stats"]["weights_bytes"]
             assert held <= budget_mb * 10**6
         print(f"{told['experts']} of {experts} experts in 4 bits")
 
         victim.start()
-        poll(lambda: all(requantized(device) == 0 for device in devices), timeout_s=100)
-        driver.wait_settled(devices, 3, time.monotonic())
-    finally:
-        driver.stop(devices)
+        until(lambda: all(requantized(device) == 0 for device in devices))
+        driver.wait_settled(devices)

@@ -5,7 +5,6 @@ import shutil
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +12,10 @@ import pytest
 
 from coeld.store.store import Store
 from lab.daemons import driver
-from lab.daemons.agents import DAEMON, UnixConnection, running, serving
+from lab.daemons.agents import Daemon, running, serving
+from lab.daemons.several_models import streaming
 from lab.models.importing import import_file, linked
 from lab.models.tiny_gguf import write_tiny_llama
-from tests.fakes.agents import Device
 from tests.harness.engine import Engine
 
 pytestmark = pytest.mark.swarm
@@ -27,33 +26,14 @@ CHOICES = 8
 SIZE = {"layers": LAYERS, "hidden": 256, "width": 4096, "context": CONTEXT}
 
 
-class RealDevice(Device):
-    """With the real engine."""
-
-    def start(self, _command=()) -> "RealDevice":
-        self.state.mkdir(mode=0o700, exist_ok=True)
-        (self.state / "calibration.json").write_bytes(driver.calibration(1))
-        return super().start(DAEMON)
-
-    def ask(self, tokens: int) -> tuple[int, Any]:
-        """Status, and text or error."""
-        body = {"prompt": PROMPT, "max_tokens": tokens, "temperature": 0}
-        status, answer = self.request("POST", "/v1/completions", body)
-        return status, answer["choices"][0]["text"] if status == 200 else answer["error"]
-
-    def stream(self, tokens: int, n: int = 1) -> Iterator[str]:
-        """The pieces of the first choice, as they come. Raises AssertionError when it breaks."""
-        body = {"prompt": PROMPT, "max_tokens": tokens, "temperature": 0, "stream": True, "n": n}
-        with closing(UnixConnection(self.socket, timeout=90)) as connection:
-            connection.request("POST", "/v1/completions", json.dumps(body).encode())
-            response = connection.getresponse()
-            assert response.status == 200
-            for line in response:
-                data = line.decode().strip().removeprefix("data: ")
-                if line.startswith(b"data: ") and data != "[DONE]":
-                    chunk = json.loads(data)
-                    assert "error" not in chunk, chunk
-                    yield from (each["text"] for each in chunk["choices"] if not each["index"])
+def stream(device: Daemon, tokens: int, n: int = 1) -> Iterator[str]:
+    """Yield the pieces of the first choice, as they come."""
+    body = {"prompt": PROMPT, "max_tokens": tokens, "temperature": 0, "stream": True, "n": n}
+    with streaming(device, "/v1/completions", body) as response:
+        assert response.status == 200
+        for chunk in (json.loads(line[6:]) for line in response if line.startswith(b"data: {")):
+            assert "error" not in chunk, chunk
+            yield from (each["text"] for each in chunk["choices"] if not each["index"])
 
 
 def versions(status: dict[str, Any]) -> dict[str, Any]:
@@ -111,7 +91,7 @@ def test_an_answer_ends_on_its_version_and_the_next_begins_on_the_new_one(
     for number in range(3):
         folder = tmp_path / f"d{number}"
         linked(first, folder / "store")
-        device = RealDevice(
+        device = Daemon(
             folder,
             folder / "store",
             memory={"budget_mb": THIRD_MB},
@@ -123,26 +103,24 @@ def test_an_answer_ends_on_its_version_and_the_next_begins_on_the_new_one(
         devices.append(device)
     with running(*devices), ThreadPoolExecutor(2) as threads:
         for device in devices:
-            device.wait(serving, within_s=60)
+            device.wait(serving)
         asker = devices[1]
         pieces: list[str] = []
         began = time.monotonic()
-        answer = threads.submit(lambda: [*map(pieces.append, asker.stream(TOKENS, CHOICES))])
+        answer = threads.submit(lambda: [*map(pieces.append, stream(asker, TOKENS, CHOICES))])
         asker.wait(lambda _: bool(pieces))
         install(both, tmp_path / "d0" / "store")
-        asker.wait(lambda status: versions(status)["requests"] == "draining", within_s=60)
+        asker.wait(lambda status: versions(status)["requests"] == "draining")
         assert not answer.done(), f"the answer took only {time.monotonic() - began:.1f} s"
         devices[2].wait(lambda status: versions(status)["requests"] != "serving")
-        waits = threads.submit(lambda: "".join(devices[2].stream(FEW)))
+        waits = threads.submit(lambda: "".join(stream(devices[2], FEW)))
         answer.result(90)
         assert "".join(pieces) == old
         for device in devices:
-            reported = device.wait(
-                lambda status: versions(status)["open"] == 2 and serving(status), within_s=60
-            )
+            reported = device.wait(lambda status: versions(status)["open"] == 2 and serving(status))
             assert reported["node"]["model"]["version"] == 2
         assert waits.result(60) == new, "who came in the gap has waited"
-        assert [device.ask(FEW) for device in devices] == [(200, new)] * 3
+        assert ["".join(stream(device, FEW)) for device in devices] == [new] * 3
         for number in range(3):
             store = Store(tmp_path / f"d{number}" / "store")
             devices[number].wait(lambda _, store=store: len(store.versions("tiny")) == 1)

@@ -13,7 +13,6 @@ from coeld.store.damage import needs_repair
 from coeld.store.encoders import Encoders
 from coeld.store.store import Store
 from coeld.swarm.update.conflicts import kept_name
-from lab.daemons import driver
 from lab.daemons.agents import DAEMON
 from lab.daemons.several_models import coeld, streaming, swarm_of
 from lab.models.tiny_encoders import write_encoder
@@ -29,7 +28,7 @@ QUESTION = [{"role": "user", "content": "What is the capital of France?"}]
 def swarm(folder, source, count=2, name="tiny", budget_mb=100):
     """Yields ready devices, and their stores, which each have the whole model."""
     manifest, stores = source.manifest(name), [Store(folder / f"s{n}") for n in range(count)]
-    for number, store in enumerate(stores):
+    for store in stores:
         store.create()
         for ref in manifest.blobs():
             try:
@@ -37,8 +36,6 @@ def swarm(folder, source, count=2, name="tiny", budget_mb=100):
             except OSError:
                 shutil.copy2(source.blob_path(ref), store.blob_path(ref))
         store.save(manifest)
-        (state := folder / f"d{number}/state").mkdir(parents=True)
-        (state / "calibration.json").write_bytes(driver.calibration(1))
     with swarm_of(folder, [s.root for s in stores], memory={"budget_mb": budget_mb}) as devices:
         all_ready(devices)
         yield devices, stores
@@ -161,7 +158,6 @@ def test_every_file_of_state_and_store_comes_back_or_is_named(tmp_path, tiny_sto
         small = [
             p for p in files_in(state, store.root) if p not in weights and p.suffix != ".spare"
         ]
-        small.remove(state / "calibration.json")  # a busy machine does not save a new measurement
         spares = [*map(state_files.spare_of, small)]
         # Only this device knows these. All others come back even if both copies are damaged.
         local = "identity.json", "swarm.json", "keys.json", "paused-until"

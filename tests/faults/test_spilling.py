@@ -16,14 +16,13 @@ from lab.daemons.group import Chat, GroupDevice, roles
 from lab.daemons.tight_memory import TightDevice, leave_memory_for
 from lab.models.importing import import_file
 from lab.models.tiny_gguf import write_tiny_llama
-from tests.faults import test_stalled_cards
-from tests.faults.test_coordinator import taken
-from tests.faults.test_swarm import poll
+from lab.waiting import until
+from tests.harness import groups
+from tests.harness.groups import taken
 
 pytestmark = pytest.mark.swarm
 PROMPT, TOKENS = Random(0).choices(range(3, 200), k=32 * PAGE_TOKENS), 40
 STALL_S = 20
-slow = test_stalled_cards.slow
 
 
 class Device(TightDevice, GroupDevice):
@@ -32,28 +31,19 @@ class Device(TightDevice, GroupDevice):
 
 @contextmanager
 def running(folder, card: Card | None = None) -> Iterator[list[Device]]:
-    """Yield the coordinator first. The deadline is long enough for a busy machine, and the files
-    are large enough to measure the disk, which offloading needs."""
+    """Yield the coordinator first. The files are large enough to measure the disk, which
+    offloading needs."""
     shape = {"layers": 3, "hidden": 256, "heads": 4, "kv_heads": 4, "width": 10240}
     file = write_tiny_llama(folder / "tiny.gguf", context=4096, **shape)
     import_file(store := Store(folder / "store"), file, "tiny")
-    manifest, key, ports = store.manifest("tiny"), driver.new_key(), driver.free_ports(3)
-    devices = [Device(n, folder / f"d{n}", model="tiny", key=key) for n in range(3)]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("COELD_STORE", str(store.root))
-        for device, port in zip(devices, ports, strict=True):
-            device.configure(port, ports[0], round(0.8 * manifest.weights_bytes / 1e6), threads=1)
-            device.set(engine={"call_deadline_ms": 4000})
-            if card:
-                device.set(device={"disk_free_mb": 10})
-                card.hold(device)
-    try:
+    with groups.running(store, folder, "tiny", 3, 0.8, Device) as devices:
+        for device in devices if card else ():
+            device.set(device={"disk_free_mb": 10})
+            card.hold(device)
         devices = roles(devices)
-        leave_memory_for(devices, manifest, len(PROMPT) + 2 * TOKENS)
-        poll(lambda: all(stats(each)["kv_limit_bytes"] < 10**7 for each in devices), 30)
+        leave_memory_for(devices, store.manifest("tiny"), len(PROMPT) + 2 * TOKENS)
+        until(lambda: all(stats(each)["kv_limit_bytes"] < 10**7 for each in devices))
         yield devices
-    finally:
-        driver.stop(devices)
 
 
 def stats(device: Device) -> dict:
@@ -78,11 +68,12 @@ def test_the_answer_and_the_next_turns_go_on_without_a_prefill(tmp_path, capsys,
     with running(tmp_path) as devices:
         coordinator, _survivor, victim = devices
         Chat(coordinator, PROMPT[-300:], TOKENS).finish()
-        poll(lambda: all(stats(d)["kv_copy_bytes"] and not stats(d)["copying"] for d in devices))
+        until(lambda: all(stats(each)["kv_copy_bytes"] for each in devices))
+        driver.drain(devices)
         assert not any(stats(each)["kv_spilled_bytes"] for each in devices)
 
         expected = answer(coordinator).finish().text
-        poll(lambda: is_protected(coordinator), 60)
+        until(lambda: is_protected(coordinator))
         assert all(stats(each)["kv_spilled_bytes"] for each in devices)
         coordinator.fault("slow")
         chat = answer(coordinator).until(5)
@@ -96,7 +87,7 @@ def test_the_answer_and_the_next_turns_go_on_without_a_prefill(tmp_path, capsys,
             assert main(["status", "--socket", str(coordinator.socket)]) == 0
             return "Answers are slow until all" in " ".join(capsys.readouterr().out.split())
 
-        poll(says_why_it_is_slow, 60)
+        until(says_why_it_is_slow)
         if not returns:
             return
         roles(devices)
@@ -105,22 +96,23 @@ def test_the_answer_and_the_next_turns_go_on_without_a_prefill(tmp_path, capsys,
         assert len(back.details["devices"]) == 3
         manifest = Store(tmp_path / "store").manifest("tiny")
         leave_memory_for(devices, manifest, len(PROMPT) + 2 * TOKENS)  # the shares may be new
-        poll(lambda: not any(m["offloading"] for m in coordinator.wait()["node"]["members"]), 60)
+        until(lambda: not any(m["offloading"] for m in coordinator.wait()["node"]["members"]))
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_cards_that_stall_cost_their_stall_and_no_prefill(tmp_path, slow) -> None:
     """At a board's pace, the prefill takes three times as long as the stall."""
     with running(tmp_path, slow) as devices:
         coordinator, _survivor, victim = devices
         coordinator.fault("board")
         chat = answer(coordinator)
-        poll(lambda: stats(coordinator)["kv_spilled_bytes"], 300)
+        until(lambda: stats(coordinator)["kv_spilled_bytes"], within_s=300)
         with slow.stalled("write"):
             expected = chat.finish().text
             assert slow.waiting_threads(), "the answer has not waited for them"
         answer(coordinator).finish()
-        poll(lambda: is_protected(coordinator), 60)
+        until(lambda: is_protected(coordinator))
 
         chat = answer(coordinator).until(5)
         with slow.stalled("read"):

@@ -3,7 +3,7 @@
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -12,19 +12,16 @@ import pytest
 from coeld.agent.api.server.keys import Keys
 from coeld.agent.joining.state import REQUEST_S
 from coeld.agent.shared_state.replica import Replica
-from coeld.store.store import Store
 from coeld.trust import swarm_key
 from lab.daemons import driver
 from lab.daemons.agents import Daemon, running, serving
-from lab.daemons.card import Card, NoCard, card
-from lab.daemons.group import Chat, GroupDevice, roles
-from lab.models.importing import import_file
-from lab.models.tiny_gguf import write_tiny_llama
+from lab.daemons.group import Chat, roles
+from lab.waiting import until
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
-from tests.faults.test_swarm import poll
+from tests.harness import groups
 
-pytestmark = pytest.mark.swarm
+pytestmark = [pytest.mark.swarm, pytest.mark.timing]
 SHORT_STALL_S = REQUEST_S + 2
 """This is longer than gossip's silence and suspicion together, and than a call to a member."""
 LONG_STALL_S = 20.0
@@ -34,24 +31,7 @@ from coeld.ui.cli import main
 roster.WRITE_PAUSE_S = 0
 raise SystemExit(main())
 """
-
-
-class SavingDevice(GroupDevice):
-    """Saves its list of members when one is lost, as every device does after ten minutes."""
-
-    def command(self, *words: str | Path) -> list[str | Path]:
-        command = super().command(*words)
-        at = command.index(driver.COELD)
-        return [*command[:at], sys.executable, "-c", SAVING_AT_ONCE, *command[at + 1 :]]
-
-
-@pytest.fixture
-def slow(tmp_path) -> Iterator[Card]:
-    try:
-        with card(tmp_path / "card") as made:
-            yield made
-    except NoCard as exc:
-        pytest.skip(str(exc))
+"""Saves the list of members when one is lost, as every device does after ten minutes."""
 
 
 def pair(folder: Path) -> list[Device]:
@@ -76,7 +56,7 @@ def alive(device: Daemon) -> set[str]:
 def wait_until_united(devices: Sequence[Daemon]) -> None:
     for device in devices:
         device.wait(lambda status: serving(status) and status["network"]["members"])
-        poll(lambda device=device: len(alive(device)) == len(devices))
+        until(lambda device=device: len(alive(device)) == len(devices))
 
 
 def watch(devices: Sequence[Daemon], stall_s: float) -> None:
@@ -100,7 +80,7 @@ def test_the_card_holds_a_process_until_its_stall_ends(slow, direction, command)
         slow.evict()
     with slow.stalled(direction):
         process = subprocess.Popen([*slow.prefix, command, path], stdout=subprocess.DEVNULL)
-        poll(slow.waiting_threads)
+        until(slow.waiting_threads)
         with pytest.raises(subprocess.TimeoutExpired):
             process.wait(0.5)
     assert process.wait(30) == 0
@@ -113,7 +93,7 @@ def test_a_new_key_is_shown_only_once_it_is_saved_and_heartbeats_go_on(slow, tmp
         wait_until_united(devices)
         with slow.stalled("write"):
             adding = pool.submit(a.request, "POST", "/keys", {"add": "phone"})
-            poll(slow.waiting_threads)
+            until(slow.waiting_threads)
             watch(devices, SHORT_STALL_S)
             assert not adding.done()
             assert [each.request("GET", "/keys")[1]["names"] for each in devices] == [[], []]
@@ -133,7 +113,7 @@ def test_a_member_whose_card_stalls_refuses_a_revoked_key_at_once_and_is_waited_
         assert saved_keys(b) == ["phone"]
         with slow.stalled("write"):
             removing = pool.submit(a.request, "POST", "/keys", {"remove": "phone"})
-            poll(lambda: not b.request("GET", "/keys")[1]["names"])
+            until(lambda: not b.request("GET", "/keys")[1]["names"])
             watch(devices, LONG_STALL_S)
             assert not removing.done()
         assert removing.result() == (200, {})
@@ -147,7 +127,7 @@ def test_heartbeats_and_answers_go_on_while_the_stores_files_cannot_be_read(slow
     with running(*devices):
         wait_until_united(devices)
         with slow.stalled("read"):
-            poll(lambda: slow.evict() or slow.waiting_threads())
+            until(lambda: slow.evict() or slow.waiting_threads())
             watch(devices, LONG_STALL_S)
             assert [*driver.stream(a.socket, "Hi", 4, model="tiny")]
             assert slow.waiting_threads()
@@ -162,7 +142,7 @@ def test_a_device_waits_for_weights_that_only_a_stalled_card_has(slow, tmp_path)
         a.wait(serving)
         slow.evict("blobs")
         with slow.stalled("read"), running(b):
-            poll(slow.waiting_threads, 60)
+            until(slow.waiting_threads)
             watch(devices, 2 * LONG_STALL_S)
             assert "stays without" not in b.log
             slow.limit("read", 0)
@@ -170,20 +150,11 @@ def test_a_device_waits_for_weights_that_only_a_stalled_card_has(slow, tmp_path)
 
 
 @pytest.mark.slow
-def test_a_kill_while_the_other_cards_stall_costs_no_healthy_board(
-    slow, tmp_path, monkeypatch
-) -> None:
-    shape = {"layers": 4, "hidden": 256, "heads": 8, "kv_heads": 4, "width": 3072}
-    file = write_tiny_llama(tmp_path / "tiny.gguf", context=4096, **shape)
-    import_file(store := Store(tmp_path / "store"), file, "tiny")
-    monkeypatch.setenv("COELD_STORE", str(store.root))
-    key, ports = driver.new_key(), driver.free_ports(4)
-    devices = [SavingDevice(n, tmp_path / f"d{n}", model="tiny", key=key) for n in range(4)]
-    for device, port in zip(devices, ports, strict=True):
-        budget_mb = round(0.45 * store.manifest("tiny").weights_bytes / 1e6)
-        device.configure(port, ports[0], budget_mb, threads=1)
-        slow.hold(device)
-    with running(*devices):
+def test_a_kill_while_the_other_cards_stall_costs_no_healthy_board(slow, tmp_path) -> None:
+    with groups.running(groups.tiny_store(tmp_path), tmp_path, "tiny", 4, 0.45) as devices:
+        for device in devices:
+            device.program = sys.executable, "-c", SAVING_AT_ONCE
+            slow.hold(device)
         *survivors, victim = roles(devices)
         entry = survivors[1]
         expected = Chat(entry, "Story", 200).finish().text

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pytest
 
 from lab.daemons import driver
-from lab.engines.span_devices import becomes
+from lab.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.swarm]
 STORY = "Write a long story about a lighthouse keeper."
@@ -76,7 +76,7 @@ def test_three_devices_keep_their_pace_while_a_fourth_is_stuck(
         with monkeypatch.context() as patch:
             patch.setenv("PYTHONPATH", str(fourth.folder))
             fourth.start()
-        driver.wait_quiet(devices)
+        driver.drain(devices)
         assert [driver.lots_served(each) > 0 for each in devices] == [True, True, True, False]
         play(three[0], [])
         undisturbed = play(three[0], [1, 2])
@@ -94,14 +94,14 @@ def test_three_devices_keep_their_pace_while_a_fourth_is_stuck(
         assert saved
         command = three[0].command("remove", fourth.name, "--config", three[0].config)
         subprocess.run(command, check=True, stdin=subprocess.DEVNULL)
-        assert becomes(lambda: not any(path.exists() for path in saved))
-        driver.wait_quiet(three)
+        until(lambda: not any(path.exists() for path in saved))
+        driver.drain(three)
         assert cached_share(three[0], 4) == 0
 
         driver.stop(devices)
         for device in three:
             device.start()
-        driver.wait_quiet(three)
+        driver.drain(three)
         assert cached_share(three[2], 4) > 0.8, "all full pages survive a restart after that flush"
     finally:
         driver.stop(devices)

@@ -16,17 +16,15 @@ from coeld.importing.importer import Precision
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.wire.records import VERSION
-from lab.daemons.agents import ROOT, serving
+from lab.daemons.agents import ROOT, Daemon, serving
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import write_hybrid
-from tests.fakes.agents import Device
 from tests.harness.releases import PREVIOUS, SOURCES, source_of
 
 BEFORE = "afa80b9"
 """This early release cannot name a peer of another version."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.swarm]
-UP = (sys.executable, "-m", "coeld", "up", "--config")
 ASKED = {"prompt": "One two three", "temperature": 0, "max_tokens": 24}
 
 
@@ -50,7 +48,7 @@ def swarm(folder: Path, store: Store, folders: dict[str, Path], **memory: Any) -
     devices, neighbours = [], []
     try:
         for name, home in folders.items():
-            device = Device(
+            device = Daemon(
                 folder / name,
                 store.root,
                 memory={"budget_mb": 100} | memory,
@@ -59,7 +57,7 @@ def swarm(folder: Path, store: Store, folders: dict[str, Path], **memory: Any) -
             )
             if home.is_relative_to(SOURCES):  # earlier releases read files on their event loop
                 device.loop_guard = None
-            devices.append(device.start(UP, home))
+            devices.append(device.start(folder=home))
             port = device.wait(lambda status: status["bus"]["broker_port"])["bus"]["broker_port"]
             neighbours = neighbours or [f"127.0.0.1:{port}"]
         yield devices

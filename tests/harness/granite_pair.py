@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from lab.daemons import driver
+from lab.daemons.agents import LONG_DEADLINES, Daemon
 from lab.daemons.driver import GRANITE, Device
-from tests.faults.test_forwarding import PATIENT_MS, paused
-from tests.faults.test_swarm import poll
+from lab.waiting import until
 from tests.harness import held_output
+from tests.harness.trio import paused
 
 CONTEXT_TOKENS = 3072
 ORGANISE_S = 600.0
@@ -34,12 +35,7 @@ class Pair(NamedTuple):
 @contextmanager
 def running(folder: Path) -> Iterator[Pair]:
     """The entry is paused, so it forwards its requests. COELD_STORE must have the model."""
-    key, (port, *mqtt_ports) = driver.new_key(), driver.free_ports(3)
-    entry, other = devices = [Device(n, folder / f"d{n}", model=GRANITE, key=key) for n in (1, 2)]
-    for device, mqtt_port in zip(devices, mqtt_ports, strict=True):
-        device.configure(mqtt_port, mqtt_ports[0], 2500, threads=1)
-        device.set(engine={"context_tokens": CONTEXT_TOKENS, "call_deadline_ms": PATIENT_MS})
-    entry.set(api={"tcp_port": port})
+    Daemon.is_steady = True  # its program runs outside pytest
     hold = held_output.prepare(folder / "site")
     os.environ["PYTHONPATH"] = str(hold.parent)
 
@@ -47,12 +43,14 @@ def running(folder: Path) -> Iterator[Pair]:
         total = driver.settled(devices, 2) and entry.status()["node"]["routes"]["total"]
         return bool(total) and all(driver.lots_served(one) == total for one in devices)
 
-    try:
+    options = {"settings": LONG_DEADLINES, "model": GRANITE, "key": driver.new_key()}
+    with driver.configured(folder, [2500] * 2, **options) as devices:
+        (entry, other), (port,) = devices, driver.free_ports(1)
+        entry.set(api={"tcp_port": port})
         for device in devices:
+            device.set(engine={"context_tokens": CONTEXT_TOKENS})
             device.start()
-        poll(both_hold_all, ORGANISE_S)
+        until(both_hold_all, within_s=ORGANISE_S)
         with paused(entry):
-            poll(lambda: driver.coordinator_of(entry, devices) is other, ORGANISE_S)
+            until(lambda: driver.coordinator_of(entry, devices) is other, within_s=ORGANISE_S)
             yield Pair(entry, other, port, hold)
-    finally:
-        driver.stop(devices)

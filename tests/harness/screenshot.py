@@ -2,7 +2,6 @@
 
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 from lab.daemons import driver
@@ -28,8 +27,7 @@ def main() -> None:
         try:
             for device in devices:
                 device.start()
-            driver.wait_settled(devices, len(devices), time.monotonic())
-            driver.wait_quiet(devices)
+            driver.drain(devices)
             with Browser(Path(folder, "browser")) as browser:
                 browser.emulate_screen(1280, 800)
                 browser.open(f"http://127.0.0.1:{port}/")

@@ -9,9 +9,10 @@ import struct
 import subprocess
 import sys
 import termios
-import time
 
 import psutil
+
+from lab.waiting import until
 
 WAIT_S = 20.0
 
@@ -33,18 +34,19 @@ class Terminal:
 
     def interrupt(self) -> None:
         """Ctrl-C at a prompt. Python's readline misses one that comes while it handles a key."""
-        deadline = time.monotonic() + WAIT_S
-        while psutil.Process(self.process.pid).status() != psutil.STATUS_SLEEPING:
-            assert time.monotonic() < deadline, "it does not wait for a key"
+        process = psutil.Process(self.process.pid)
+        until(lambda: process.status() == psutil.STATUS_SLEEPING, "it does not wait for a key")
         self.type("\x03")
 
     def until(self, text: str) -> str:
         """What came up to `text`, which has to come."""
-        deadline = time.monotonic() + WAIT_S
-        while text not in self.seen:
-            assert time.monotonic() < deadline, f"no {text!r} in {self.seen!r}"
-            if select.select([self.master], [], [], 0.1)[0]:
+
+        def has_come() -> bool:
+            while text not in self.seen and select.select([self.master], [], [], 0)[0]:
                 self.seen += os.read(self.master, 65536).decode(errors="replace")
+            return text in self.seen
+
+        until(has_come, lambda: f"no {text!r} in {self.seen!r}")
         found, _, self.seen = self.seen.partition(text)
         return found
 

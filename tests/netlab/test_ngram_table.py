@@ -18,8 +18,8 @@ from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import write_shards
 from lab.models.tiny_hybrids import stored, tensors_of, write_hybrid
 from lab.network import PROFILES, Lab, missing
-from tests.faults.test_hybrids import answer
-from tests.faults.test_swarm import ask, poll
+from lab.waiting import until
+from tests.harness.answers import ask, sampled_answer
 
 pytestmark = [pytest.mark.swarm, pytest.mark.slow]
 if reason := missing():
@@ -78,27 +78,30 @@ def test_two_small_disks_outlive_the_importer_with_the_same_text(tmp_path, manif
     count = len(manifest.ngram_table.parts)
     with Lab([f"device-{n}" for n in (1, 2, 3)], PROFILES["lan"]) as lab:
         importer, *small = devices = start(lab, tmp_path, manifest, 0.6)
-        undisturbed = answer(importer)
-        poll(lambda: len(set().union(*(parts_on(d, manifest) for d in small))) == count, PATIENCE_S)
+        undisturbed = sampled_answer(importer)
+        until(
+            lambda: len(set().union(*(parts_on(d, manifest) for d in small))) == count,
+            within_s=PATIENCE_S,
+        )
         assert all(len(parts_on(device, manifest)) < count for device in small)
-        assert answer(small[0]) == undisturbed
-        assert answer(small[0], importer.kill) == undisturbed
-        assert answer(small[1]) == undisturbed
+        assert sampled_answer(small[0]) == undisturbed
+        assert sampled_answer(small[0], importer.kill) == undisturbed
+        assert sampled_answer(small[1]) == undisturbed
         driver.stop(devices)
 
 
 def test_a_disk_too_small_for_a_second_copy_is_named_and_so_is_the_loss(tmp_path, manifest) -> None:
     with Lab(["device-1", "device-2"], PROFILES["lan"]) as lab:
         importer, small = devices = start(lab, tmp_path, manifest, 0.3)
-        poll(lambda: "raise device.disk_mb on device-2" in verdict(importer), PATIENCE_S)
-        undisturbed = answer(importer)
-        assert answer(small) == undisturbed
+        until(lambda: "raise device.disk_mb on device-2" in verdict(importer), within_s=PATIENCE_S)
+        undisturbed = sampled_answer(importer)
+        assert sampled_answer(small) == undisturbed
         importer.kill()
-        poll(lambda: '"unavailable"' in verdict(small), PATIENCE_S)
+        until(lambda: '"unavailable"' in verdict(small), within_s=PATIENCE_S)
         status, refusal = ask(small)
         assert status == 503
         assert "of the n-gram table of qwen4. Bring back device-1" in refusal["error"]["message"]
         importer.start()
         driver.wait_settled(devices, 2, time.monotonic())
-        assert answer(small) == undisturbed
+        assert sampled_answer(small) == undisturbed
         driver.stop(devices)

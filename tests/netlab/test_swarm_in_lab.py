@@ -8,7 +8,8 @@ from coeld.store.store import Store
 from lab.daemons import driver
 from lab.daemons.lab_swarm import swarm_in_lab
 from lab.network import missing
-from tests.faults.test_swarm import answer, poll
+from lab.waiting import until
+from tests.harness.answers import answer
 
 REASON = missing()
 pytestmark = [
@@ -42,7 +43,7 @@ def test_a_swarm_answers_through_a_partition_and_is_whole_again_when_it_heals(tm
         assert reason in ("stop", "length")
         assert text == undisturbed
         driver.wait_settled(others, 2, time.monotonic())
-        poll(lambda: not driver.covered(lonely.status()))  # alone, it cannot hold the model
+        until(lambda: not driver.covered(lonely.status()))  # alone, it cannot hold the model
         lab.heal()
         driver.wait_settled(devices, 3, time.monotonic())
         for device in devices:
@@ -62,7 +63,7 @@ def test_a_disk_with_a_budget_keeps_to_it_and_no_answer_suffers(tmp_path, store)
         small.start()
         driver.wait_settled(devices, 3, time.monotonic())
         undisturbed = answer(asked, tokens=TOKENS)[0]
-        poll(lambda: (s := small.status()) and s["weights"]["missing_blobs"] == 0)
+        until(lambda: (s := small.status()) and s["weights"]["missing_blobs"] == 0)
         blobs = Store(small.folder / "store")
         assert blobs.used_bytes() > budget * 1e6  # a copy of everything, while it may
 
@@ -70,7 +71,7 @@ def test_a_disk_with_a_budget_keeps_to_it_and_no_answer_suffers(tmp_path, store)
         small.set(device={"disk_mb": budget})
         small.start()
         driver.wait_settled(devices, 3, time.monotonic())
-        poll(lambda: blobs.used_bytes() <= budget * 1e6)
+        until(lambda: blobs.used_bytes() <= budget * 1e6)
         status = small.status()
         assert status is not None
         assert status["weights"]["deleted_bytes"] > 0

@@ -8,7 +8,7 @@ from coeld.store.store import Store
 from lab.daemons import driver
 from lab.daemons.lab_swarm import swarm_in_lab
 from lab.network import Machine, missing
-from tests.faults.test_forwarding import SAMPLED, Trio, three_chats_outlive_a_device
+from tests.harness.trio import SAMPLED, Trio, three_chats_outlive_a_device
 
 pytestmark = [pytest.mark.slow, pytest.mark.swarm]
 

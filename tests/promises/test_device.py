@@ -8,7 +8,6 @@ import contextlib
 import json
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,12 +19,11 @@ from coeld.ui import bench_swarm
 from coeld.ui.cli import main
 from lab.daemons import driver
 from lab.daemons.driver import Device, UnixConnection
-from tests.promises.keys import keys_of, missing
+from lab.waiting import until
+from tests.harness.json_keys import keys_of, missing
 
 pytestmark = [pytest.mark.model, pytest.mark.swarm]
 HERE = Path(__file__).parent
-KNOWN_S_MAX = 30.0
-"""For links and costs to be measured."""
 
 
 @pytest.fixture(scope="module")
@@ -33,21 +31,10 @@ def devices(
     tmp_path_factory: pytest.TempPathFactory, real_store: Store
 ) -> Iterator[tuple[Device, Device]]:
     folder = tmp_path_factory.mktemp("devices")
-    first, second = Device(1, folder / "d1"), Device(2, folder / "d2")
-    ports = driver.free_ports(2)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("COELD_STORE", str(real_store.root))
-        patch.setattr(driver, "ORGANISE_S_MAX", 90.0)
-        for device, port in zip((first, second), ports, strict=True):
-            device.configure(port, ports[0], driver.budget_mb(2), threads=1)
-        shutil.copytree(HERE / "state", first.folder / "state", dirs_exist_ok=True)
-        try:
-            first.start()
-            second.start()
-            driver.wait_settled([first, second], 2, time.monotonic())
-            yield first, second
-        finally:
-            driver.stop([first, second])
+    with driver.configured(folder, [driver.budget_mb(2)] * 2) as (first, second):
+        shutil.copytree(HERE / "state", first.state, dirs_exist_ok=True)
+        driver.start([first, second])
+        yield first, second
 
 
 def ask(device: Device, method: str, path: str, body: Any = None) -> tuple[int, set[str]]:
@@ -80,14 +67,11 @@ def test_status_has_every_key(devices: tuple[Device, Device]) -> None:
     promised = (HERE / "status.txt").read_text().splitlines()
     for device in devices:
         ask(device, "POST", "/v1/completions", {"prompt": "Once", "max_tokens": 3})
-    deadline = time.monotonic() + KNOWN_S_MAX
-    while True:
-        found = set().union(*(ask(device, "GET", "/status")[1] for device in devices))
-        lacking = missing(promised, found)
-        if not lacking or time.monotonic() > deadline:
-            break
-        time.sleep(0.2)
-    assert not lacking
+
+    def lacking() -> list[str]:
+        return missing(promised, set().union(*(ask(each, "GET", "/status")[1] for each in devices)))
+
+    until(lambda: not lacking(), lacking, poll_s=0.2)
 
 
 def test_a_state_directory_of_the_first_version_is_who_it_was(

@@ -18,7 +18,7 @@ from coeld.settings.config import load, parse
 from coeld.store.store import Store
 from coeld.ui.cli import main, parser_for
 from lab.models.importing import linked
-from tests.promises.keys import keys_of, missing
+from tests.harness.json_keys import keys_of, missing
 
 HERE = Path(__file__).parent
 UNITS = HERE.parents[1] / "systemd"

@@ -4,17 +4,17 @@ The guard is `sitecustomize.py` in this folder. It sees whatever takes a path, i
 fsync. It does not see reads and writes of a file that is open already, nor I/O in C libraries.
 """
 
-import os
 from collections.abc import Sequence
 from pathlib import Path
+
+from lab.daemons.python_path import with_site
 
 SITE = str(Path(__file__).parent)
 
 
 def guarded(argv: Sequence[str | Path], findings: Path) -> list[str | Path]:
-    """Return a command that appends to `findings`. It may set PYTHONPATH itself, with `env`."""
-    words = [f"PYTHONPATH={os.environ.get('PYTHONPATH', '')}", f"LOOP_GUARD={findings}", *argv]
-    return ["env", *(_with_site(word) for word in words)]
+    """Return a command that appends to `findings`."""
+    return with_site(["env", f"LOOP_GUARD={findings}", *argv], SITE)
 
 
 def take_findings(findings: Path) -> str:
@@ -22,10 +22,3 @@ def take_findings(findings: Path) -> str:
     text = findings.read_text() if findings.exists() else ""
     findings.unlink(missing_ok=True)
     return text
-
-
-def _with_site(word: str | Path) -> str | Path:
-    name, _, paths = str(word).partition("=")
-    if name != "PYTHONPATH":
-        return word
-    return f"PYTHONPATH={os.pathsep.join(filter(None, (SITE, paths)))}"

@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -15,9 +14,11 @@ from typing import Any
 
 import psutil
 
+from lab.daemons import steady_host
 from lab.daemons.agents import ROOT, Daemon
-from lab.daemons.driver import calibration
 from lab.daemons.loop_guard import guarded
+from lab.daemons.python_path import with_site
+from lab.waiting import Failed, until
 from tests.harness.deploy_hosts import FolderHost
 
 WAIT_S = 60.0
@@ -29,16 +30,20 @@ class CommandFailed(AssertionError):
 
 def eventually(check: Callable[[], object]) -> None:
     """Repeat a check until it raises nothing."""
-    deadline, pause_s = time.monotonic() + WAIT_S, 0.05
-    while True:
+    errors = []
+
+    def passes() -> bool:
         try:
             check()
-            return
-        except (AssertionError, OSError, http.client.HTTPException):
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(pause_s)
-        pause_s = min(1.0, pause_s * 1.2)
+        except (AssertionError, OSError, http.client.HTTPException) as error:
+            errors[:] = [error]
+            return False
+        return True
+
+    try:
+        until(passes, within_s=WAIT_S, poll_s=0.5)
+    except Failed:
+        raise errors[0] from None
 
 
 class ForkServer:
@@ -49,6 +54,7 @@ class ForkServer:
         inherited = {name: text for name, text in os.environ.items() if "COELD_" not in name}
         server = Path(__file__).with_name("fork_server.py")
         command = ["env", f"PYTHONPATH={source}", sys.executable, "-P", server]
+        command = with_site(command, steady_host.SITE)
         if Daemon.loop_guard and source == ROOT:
             command = guarded(command, Daemon.loop_guard)
         self.process = subprocess.Popen(
@@ -88,7 +94,6 @@ class Board(FolderHost):
         )
         self.script["SOCKET"] = str(self._daemon.socket)
         self.install(f"{self.home}/releases/1-python/bin/python")
-        (self.state / "calibration.json").write_bytes(calibration(1))
         self._daemon.seed_identity()
 
     @property
