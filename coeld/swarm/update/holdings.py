@@ -174,7 +174,9 @@ class Holdings:
             self._failed_shares = (
                 1 if is_fetch else self._failed_shares + (not self.is_failing(now))
             )
-            self._failing_until = now + backoff_s(1 + self._failed_shares)
+            # It outlasts the next attempt, or each attempt would open two placement rounds.
+            wait_s = max(backoff_s(1 + self._failed_shares), 2 * (self._retry_at - now))
+            self._failing_until = now + wait_s
         return self._retry_at - now
 
     def forget_failures(self) -> None:

@@ -48,3 +48,11 @@ def test_failed_loads_back_off_but_waiting_for_weights_does_not(is_fetch, expect
         minutes.append(next(n for n in range(99) if not holdings.is_failing(now + 60 * n)))
         now += 60 * minutes[-1]
     assert minutes == expected
+
+
+def test_a_device_stays_a_last_resort_between_its_attempts() -> None:
+    holdings, now = Holdings(DEMAND), 0
+    for _ in range(10):
+        (load,) = holdings.plan(Wish(10**9, 0, NEEDED), now)
+        now += holdings.failed(load.lots, "no", now, is_fetch=True)
+        assert holdings.is_failing(now + 1)
