@@ -54,8 +54,8 @@ def decide(status: DaemonStatus, now: float) -> Verdict:
     obstacle = _obstacle(status)
     if obstacle is None:
         return _version_split(status, "starting") or _starting(status, now)
-    # A missing member explains a lack of memory, of weights or of any model.
-    return _missing_members(status, now, "unavailable") or obstacle
+    # A missing member or engine explains a lack of memory, of weights or of any model.
+    return _missing_members(status, now, "unavailable") or _needs_faulty_device(status) or obstacle
 
 
 def present(status: DaemonStatus) -> list[MemberStatus]:

@@ -175,8 +175,6 @@ class Member:
         try:
             with self._window.queued(answer.ask.ticket) as turn:
                 await turn.wait()
-                while not self.device.node.slots[0].ready:  # noqa: ASYNC110 (as in the queue)
-                    await asyncio.sleep(STEP_S_MAX)
                 async for event in events:
                     if not isinstance(event, Admitted):
                         self._window.leave(turn)

@@ -195,6 +195,13 @@ class EngineClient:
 
         Raises StartError when the very first one cannot start.
         """
+        try:
+            await self._keep_running()
+        finally:
+            for slot in self.slots:
+                slot.is_stopped = True
+
+    async def _keep_running(self) -> None:
         loop = asyncio.get_running_loop()
         pause_s = RESTART_S[0]
         while True:

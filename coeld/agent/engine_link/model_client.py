@@ -93,6 +93,8 @@ class ModelClient:
         self.serves: tuple[str, int] | None = None
         """Requests are for the model with this name and context length: the open one, or the one
         whose next version is being opened."""
+        self.is_stopped = False
+        """No engine will start again."""
         self.is_prepared = False
         """The engine was told to get ready to coordinate the open model."""
         self.gpu = GpuStatus()

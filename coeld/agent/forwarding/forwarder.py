@@ -118,6 +118,7 @@ class Forwarder:
     ) -> AsyncGenerator[AnswerEvent, None]:
         """Work like `client.generate`. `on_assigned` gets the name of each coordinator before its
         first event, or "" for this device."""
+        await self._wait(lambda: bool(client.model) or not self._is_recovering(client), WAIT_S_MAX)
         if client.model is None or client.serves is None:
             raise client.not_ready()
         self._quarantine.check(client.model.model, ask, self._health.clock())
@@ -211,7 +212,9 @@ class Forwarder:
                 if coordinator != self.me or isinstance(exc, EngineGone | WrongResult):
                     name = self._node.perception.name_of(coordinator)
                     log.warning("%s: an answer continues without %s: %s", job.model.name, name, exc)
-                elif not (isinstance(exc, NotCovered | Starting) and self._is_recovering(job)):
+                elif not (
+                    isinstance(exc, NotCovered | Starting) and self._is_recovering(job.client)
+                ):
                     raise
                 continuation.interrupted(coordinator)
             if continuation.was_waiting:
@@ -242,11 +245,11 @@ class Forwarder:
             cause = f"it has computed NaN or infinity on {names}"
             raise WrongResult(f"{job.model.name} is broken: {cause}. {BROKEN_MODEL}")
 
-    def _is_recovering(self, job: _Job) -> bool:
+    def _is_recovering(self, client: ModelClient) -> bool:
         """Return whether an engine has died, and the request may succeed once it is back."""
         records = (record.relapses for record in self._node.perception.present())
         awaits_test = any(each.untested and not each.is_wrong for each in records)
-        return awaits_test and not job.client.failed
+        return awaits_test and not (client.failed or client.is_stopped)
 
     async def _await_restart(self, job: _Job) -> bool:
         """Wait until the model is served again, and return whether to make another attempt."""
@@ -258,11 +261,13 @@ class Forwarder:
             return has_coordinator and slot.ready and not slot.lacks_memory
 
         has_died = any(map(_is_death, job.failures.values()))
-        if job.restarts >= RESTARTS_MAX or not (has_died or self._is_recovering(job)):
+        if job.restarts >= RESTARTS_MAX or not (has_died or self._is_recovering(job.client)):
             return False
         job.failures, job.restarts = {}, job.restarts + 1
-        await asyncio.sleep(GOSSIP_S)
-        return await self._wait(lambda: is_served() or not self._is_recovering(job), WAIT_S_MAX)
+        await self._wait(lambda: job.client.is_stopped, GOSSIP_S)
+        return await self._wait(
+            lambda: is_served() or not self._is_recovering(job.client), WAIT_S_MAX
+        )
 
     async def _wait(self, holds: Callable[[], bool], within_s: float) -> bool:
         until_s = self._health.clock() + within_s

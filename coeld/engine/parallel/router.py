@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from coeld.engine.model.batch import SOURCES_MAX
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.parallel.transport.board import RouteBoard
-from coeld.errors import CacheFull, Diverged, Excluded, PeerError
+from coeld.errors import CacheFull, Diverged, Excluded, PeerError, PeerRefused
 from coeld.ids import NodeId
 from coeld.wire.health import Condition, HealthTable
 from coeld.wire.layout import Layout, StageBlocks, alone, ranks, stages
@@ -139,6 +139,8 @@ class Router:
         health = self._health
         if isinstance(error, CacheFull) and (table := self._board.table):
             self.needed = table.slow
+        if type(error) is PeerRefused:  # no standby can check its NaN
+            self.suspect = None
         if error.node is None:
             for row in health.findings():
                 if health.clock() >= row.at_s + SECOND_CHANCE_S:
