@@ -20,6 +20,8 @@ from lab.daemons.mosquitto import Mosquitto
 from lab.models.importing import import_file, linked
 from lab.models.tiny_gguf import write_tiny_llama
 
+pytest.register_assert_rewrite("tests.harness")
+
 REAL_MODEL = "smollm2-135m-instruct"
 GRANITE = "granite-3.1-1b-a400m"
 

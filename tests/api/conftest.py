@@ -1,16 +1,19 @@
 """Provides a browser for the tests of the page."""
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from tests.harness.browser import FOUND, Browser
+from tests.harness.page import Browser, Page, chromium, new_page
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with chromium() as one:
+        yield one
 
 
 @pytest.fixture
-def browser(tmp_path: Path) -> Iterator[Browser]:
-    if FOUND is None:
-        pytest.skip("chromium is not installed")
-    with Browser(tmp_path / "profile") as one:
+def page(browser: Browser) -> Iterator[Page]:
+    with new_page(browser) as one:
         yield one

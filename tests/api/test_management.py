@@ -23,7 +23,10 @@ from lab.models.tiny_checkpoints import write_folder
 from lab.models.tiny_encoders import write_encoder
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
-from tests.harness.browser import FOUND, Browser
+from tests.harness.page import (
+    Page,
+    wait_for,
+)
 
 pytestmark = pytest.mark.swarm
 
@@ -158,52 +161,49 @@ def test_a_pull_ends_when_its_client_leaves(device: Device, hub: Hub, monkeypatc
         assert (store_of(device).names(), unfinished(store_of(device))) == (["tiny"], {})
 
 
-@pytest.mark.skipif(FOUND is None, reason="chromium is not installed")
 def test_the_page_installs_chooses_and_removes_a_model(
-    device: Device, hub: Hub, tmp_path: Path, monkeypatch
+    page: Page, device: Device, hub: Hub, tmp_path: Path, monkeypatch
 ) -> None:
     name = "granite-3.1-1b-a400m"
     reference = parse_reference(lookup(name).source)
     monkeypatch.setattr(hub, "commit", reference.revision)
     hub.repositories[reference.repository] = hub.repositories["org/Small"]
     row = "document.querySelector('#{} [data-model=\"{}\"]')".format
-    with Browser(tmp_path / "profile") as browser:
-        browser.open(URL)
-        browser.run("document.getElementById('show-catalogue').click()")
-        browser.until(f"/Fits, about [0-9.]+ tokens/.test({row('available', ENTRY)}?.innerText)")
-        large = row("available", "qwen3-30b-a3b")
-        assert "untested" in browser.run(f"{large}.innerText")
-        assert "untested" not in browser.run(f"{row('available', name)}.innerText")
-        browser.run("confirm = (text) => { window.asked = text }")
-        browser.run(f"{large}.querySelector('button').click()")
-        browser.until("window.asked?.includes('does not fit')")
-        browser.run("confirm = () => true")
-        browser.run(f"{row('available', name)}.querySelector('button').click()")
-        browser.until(f"{row('available', name)}?.querySelector('progress')")
-        assert not browser.run("document.querySelector('#available [role=alert]')?.innerText")
-        browser.until(f"document.querySelector('#model [value=\"{name}\"]')")
-        browser.run("document.getElementById('close-catalogue').click()")
-        browser.run(f"document.getElementById('model').value = '{name}'")
-        browser.run("document.querySelector('#ideas button').click()")
-        browser.until("document.querySelector('.reply')?.innerText.includes('you said')")
-        browser.until(f"document.getElementById('summary').innerText.includes('{name}')")
-        browser.run("document.getElementById('show-catalogue').click()")
-        browser.until(f"{row('installed', name)}?.querySelector('.tag')?.innerText === 'open'")
-        device.request("POST", "/api/create", {"model": "nick", "from": name, "stream": False})
-        browser.until(row("installed", "nick"))
-        browser.run(f"{row('installed', 'nick')}.querySelector('button').click()")
-        browser.until(f"!{row('installed', 'nick')}")
-        browser.run(f"{row('installed', name)}.querySelector('button').click()")
-        browser.until("document.getElementById('model').innerText.trim() === 'tiny'")
-        assert browser.complaints == []
+    page.goto(URL)
+    page.click("#show-catalogue")
+    wait_for(page, f"/Fits, about [0-9.]+ tokens/.test({row('available', ENTRY)}?.innerText)")
+    large = row("available", "qwen3-30b-a3b")
+    assert "untested" in page.evaluate(f"{large}.innerText")
+    assert "untested" not in page.evaluate(f"{row('available', name)}.innerText")
+    page.evaluate("confirm = (text) => { window.asked = text }")
+    page.evaluate(f"{large}.querySelector('button').click()")
+    wait_for(page, "window.asked?.includes('does not fit')")
+    page.evaluate("confirm = () => true")
+    page.evaluate(f"{row('available', name)}.querySelector('button').click()")
+    wait_for(page, f"{row('available', name)}?.querySelector('progress')")
+    assert not page.evaluate("document.querySelector('#available [role=alert]')?.innerText")
+    wait_for(page, f"document.querySelector('#model [value=\"{name}\"]')")
+    page.click("#close-catalogue")
+    page.evaluate(f"document.getElementById('model').value = '{name}'")
+    page.click("#ideas button")
+    wait_for(page, "document.querySelector('.reply')?.innerText.includes('you said')")
+    wait_for(page, f"document.getElementById('summary').innerText.includes('{name}')")
+    page.click("#show-catalogue")
+    wait_for(page, f"{row('installed', name)}?.querySelector('.tag')?.innerText === 'open'")
+    device.request("POST", "/api/create", {"model": "nick", "from": name, "stream": False})
+    wait_for(page, row("installed", "nick"))
+    page.evaluate(f"{row('installed', 'nick')}.querySelector('button').click()")
+    wait_for(page, f"!{row('installed', 'nick')}")
+    page.evaluate(f"{row('installed', name)}.querySelector('button').click()")
+    wait_for(page, "document.getElementById('model').innerText.trim() === 'tiny'")
+    assert page.complaints == []
     device.wait(lambda _: store_of(device).names() == ["tiny"])
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(FOUND is None, reason="chromium is not installed")
 @pytest.mark.skipif(read_memory().available_bytes < 12e9, reason="12 GB of memory are not free")
 def test_the_page_offers_and_installs_a_smaller_file(
-    hub: Hub, tiny_gguf: Path, tmp_path: Path, monkeypatch
+    page: Page, hub: Hub, tiny_gguf: Path, tmp_path: Path, monkeypatch
 ) -> None:
     name, (port,) = "qwen3-30b-a3b:UD-IQ2_XXS", free_ports(1)
     reference = parse_reference(lookup(name).source)
@@ -217,15 +217,15 @@ def test_the_page_offers_and_installs_a_smaller_file(
     settings = {"api": {"tcp_port": port}, "memory": {"budget_mb": 10_700}}
     one = Device(tmp_path / "one", tmp_path / "store", **settings)
     row = "document.querySelector('#available [data-model=qwen3-30b-a3b]')"
-    with running(one), Browser(tmp_path / "profile") as browser:
+    with running(one):
         one.wait(serving)
-        browser.open(f"http://127.0.0.1:{port}")
-        browser.run("document.getElementById('show-catalogue').click()")
-        browser.until(f"/UD-IQ2_XXS .10.4 GB. fits.*cost quality/.test({row}?.innerText)")
-        browser.run(f"{row}.querySelector('[aria-label=\"Install {name}\"]').click()")
-        browser.until("document.querySelector('#installed [data-model=qwen3-30b-a3b-ud-iq2_xxs]')")
-        browser.until(f"{row}.querySelectorAll('button').length === 1")
-        assert browser.complaints == []
+        page.goto(f"http://127.0.0.1:{port}")
+        page.click("#show-catalogue")
+        wait_for(page, f"/UD-IQ2_XXS .10.4 GB. fits.*cost quality/.test({row}?.innerText)")
+        page.evaluate(f"{row}.querySelector('[aria-label=\"Install {name}\"]').click()")
+        wait_for(page, "document.querySelector('#installed [data-model=qwen3-30b-a3b-ud-iq2_xxs]')")
+        wait_for(page, f"{row}.querySelectorAll('button').length === 1")
+        assert page.complaints == []
 
 
 def test_a_copy_is_a_second_name_for_the_same_open_model(device: Device) -> None:

@@ -12,8 +12,16 @@ from lab.daemons.agents import running, serving
 from lab.daemons.driver import free_ports
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
-from tests.harness.browser import STRANGE_NAME, Browser
-from tests.harness.page import ANSWERED, ask, click, text_of
+from tests.harness.page import (
+    ANSWERED,
+    PHONE,
+    STRANGE_NAME,
+    Browser,
+    Page,
+    ask,
+    new_page,
+    wait_for,
+)
 from tests.harness.swarm_status import member, swarm
 
 pytestmark = pytest.mark.swarm
@@ -65,50 +73,48 @@ def test_prometheus_finds_its_figures(url: str) -> None:
 
 
 def test_a_talk_with_markup_that_stays_text_and_a_history_that_outlives_the_page(
-    url: str, browser: Browser
+    url: str, page: Page
 ) -> None:
-    browser.open(url)
-    browser.until("document.getElementById('model').value === 'tiny'")
+    page.goto(url)
+    wait_for(page, "document.getElementById('model').value === 'tiny'")
     ask(
-        browser,
+        page,
         "**bold** `x<y` <img src=x onerror=alert(1)> [no](javascript:alert(1)) https://example.org.",
     )
-    browser.until(f"{ANSWERED} && !document.querySelector('.unparsed')")
-    assert browser.run("document.querySelector('.reply strong').textContent") == "bold"
-    assert browser.run("document.querySelector('.reply code').textContent") == "x<y"
-    assert browser.run("document.querySelectorAll('#log img').length") == 0
-    links = browser.run("[...document.querySelectorAll('#log a')].map((a) => a.href)")
+    wait_for(page, f"{ANSWERED} && !document.querySelector('.unparsed')")
+    assert page.text_content(".reply strong") == "bold"
+    assert page.text_content(".reply code") == "x<y"
+    assert page.locator("#log img").count() == 0
+    links = page.evaluate("[...document.querySelectorAll('#log a')].map((a) => a.href)")
     assert links == ["https://example.org/"]
-    assert "<img src=x onerror=alert(1)>" in browser.run(
-        "document.querySelector('.reply').innerText"
-    )
+    assert "<img src=x onerror=alert(1)>" in page.inner_text(".reply")
 
-    ask(browser, "echo")  # what the model was told
-    browser.until("document.querySelectorAll('.reply').length === 2 && " + ANSWERED)
-    assert "you said: " in browser.run("document.querySelector('.reply:last-child').innerText")
+    ask(page, "echo")  # what the model was told
+    wait_for(page, "document.querySelectorAll('.reply').length === 2 && " + ANSWERED)
+    assert "you said: " in page.inner_text(".reply:last-child")
 
-    browser.open(url)  # again
-    browser.until("document.querySelectorAll('#log article').length === 4")
-    browser.run("document.getElementById('new-chat').click()")
-    browser.until("document.querySelectorAll('#log article').length === 0")
-    browser.run("document.querySelector('#chat-list button').click()")
-    browser.until("document.querySelectorAll('#log article').length === 4")
-    assert browser.complaints == []
+    page.goto(url)  # again
+    wait_for(page, "document.querySelectorAll('#log article').length === 4")
+    page.click("#new-chat")
+    wait_for(page, "document.querySelectorAll('#log article').length === 0")
+    page.click("#chat-list button")
+    wait_for(page, "document.querySelectorAll('#log article').length === 4")
+    assert page.complaints == []
 
 
-def test_turns_that_the_device_has_dropped_are_not_sent_again(url: str, browser: Browser) -> None:
-    browser.open(url)
-    browser.until("document.getElementById('model').value === 'tiny'")
+def test_turns_that_the_device_has_dropped_are_not_sent_again(url: str, page: Page) -> None:
+    page.goto(url)
+    wait_for(page, "document.getElementById('model').value === 'tiny'")
     for count, text in enumerate(("first", "second", "third", "overflow", "echo"), 1):
-        ask(browser, text)
-        browser.until(f"document.querySelectorAll('.reply').length === {count} && {ANSWERED}")
-    shown = text_of(browser, ".reply:last-child")
+        ask(page, text)
+        wait_for(page, f"document.querySelectorAll('.reply').length === {count} && {ANSWERED}")
+    shown = page.text_content(".reply:last-child")
     assert ("second" in shown, shown.count("third")) == (False, 2)
     assert "without the oldest 4 messages" in shown
 
 
 def test_the_picture_shows_who_runs_what_who_is_gone_and_what_nobody_has(
-    url: str, browser: Browser
+    url: str, page: Page
 ) -> None:
     status = swarm(member(0), member(1, status="dead"), member(2, name="<b>me</b>")) | {
         "advice": []
@@ -122,8 +128,8 @@ def test_the_picture_shows_who_runs_what_who_is_gone_and_what_nobody_has(
         me: [[layer, 0, 8] for layer in range(10)],
         near: [[layer, 0, 8] for layer in range(10, 30)],
     }
-    browser.open(url)
-    browser.until("document.querySelector('.layer')")
+    page.goto(url)
+    wait_for(page, "document.querySelector('.layer')")
     shown = f"""(async () => {{
         const {{ facts }} = await import("/page/facts.js");
         const {{ draw }} = await import("/page/picture.js");
@@ -134,95 +140,92 @@ def test_the_picture_shows_who_runs_what_who_is_gone_and_what_nobody_has(
         const nobody = document.querySelectorAll(".layer.nobody").length;
         return [way, swarm.spare, nobody, texts(".device .name"), texts(".dead .figure")];
     }})()"""
-    way, spare, nobody, names, dead = browser.run(shown)
+    way, spare, nobody, names, dead = page.evaluate(shown)
     assert way == [me] * 10 + [near] * 11 + [None] * 9
     assert [at for at, node in enumerate(spare) if node == near] == [8, 9]
     assert (nobody, dead) == (9, ["away"])
     assert "<b>me</b>" in names
 
 
-def test_an_answer_is_stopped_with_a_key_and_can_be_asked_again(url: str, browser: Browser) -> None:
-    browser.open(url)
-    ask(browser, "forever")
-    browser.until("document.querySelector('.reply .text')?.textContent.length > 20")
-    browser.until("document.querySelector('.layer.lit')")  # the token's way
-    browser.key("Escape")
-    browser.until("document.querySelector('.reply footer button')")
-    assert browser.run("document.getElementById('send').getAttribute('aria-label')") == "Send"
-    assert browser.run("document.querySelector('.reply .trouble').hidden")
-    ask(browser, "fail")
-    browser.until(
-        "document.querySelector('.reply:last-child .trouble').textContent === 'It broke half way.'"
+def test_an_answer_is_stopped_with_a_key_and_can_be_asked_again(url: str, page: Page) -> None:
+    page.goto(url)
+    ask(page, "forever")
+    wait_for(page, "document.querySelector('.reply .text')?.textContent.length > 20")
+    wait_for(page, "document.querySelector('.layer.lit')")  # the token's way
+    page.keyboard.press("Escape")
+    wait_for(page, "document.querySelector('.reply footer button')")
+    assert page.evaluate("document.getElementById('send').getAttribute('aria-label')") == "Send"
+    assert page.evaluate("document.querySelector('.reply .trouble').hidden")
+    ask(page, "fail")
+    wait_for(
+        page,
+        "document.querySelector('.reply:last-child .trouble').textContent === 'It broke half way.'",
     )
-    assert "Ask again" in browser.run(
-        "document.querySelector('.reply:last-child footer').innerText"
-    )
+    assert "Ask again" in page.inner_text(".reply:last-child footer")
 
 
 def test_an_answer_goes_on_while_another_chat_is_shown_and_ends_with_its_own(
-    url: str, browser: Browser
+    url: str, page: Page
 ) -> None:
-    browser.open(url)
-    ask(browser, "forever")
-    browser.until("document.querySelector('.reply .text')?.textContent.length > 20")
-    browser.run("document.getElementById('new-chat').click()")
-    browser.until("document.querySelectorAll('#log article').length === 0")
-    browser.run("document.querySelector('#chat-list button').click()")
-    browser.until("document.querySelector('.reply .text')")
-    seen = browser.run("document.querySelector('.reply .text').textContent.length")
-    browser.until(f"document.querySelector('.reply .text').textContent.length > {seen}")
-    browser.run("window.confirm = () => true")
-    browser.run("document.querySelector('#chat-list .delete').click()")
-    browser.until("document.getElementById('send').getAttribute('aria-label') === 'Send'")
-    browser.open(url)
-    browser.until("document.getElementById('model').value === 'tiny'")
-    assert browser.run("document.querySelectorAll('#chat-list li').length") == 0
+    page.goto(url)
+    ask(page, "forever")
+    wait_for(page, "document.querySelector('.reply .text')?.textContent.length > 20")
+    page.click("#new-chat")
+    wait_for(page, "document.querySelectorAll('#log article').length === 0")
+    page.click("#chat-list button")
+    wait_for(page, "document.querySelector('.reply .text')")
+    seen = page.evaluate("document.querySelector('.reply .text').textContent.length")
+    wait_for(page, f"document.querySelector('.reply .text').textContent.length > {seen}")
+    page.once("dialog", lambda dialog: dialog.accept())
+    page.hover("#chat-list li")
+    page.click("#chat-list .delete")
+    wait_for(page, "document.getElementById('send').getAttribute('aria-label') === 'Send'")
+    page.goto(url)
+    wait_for(page, "document.getElementById('model').value === 'tiny'")
+    assert page.locator("#chat-list li").count() == 0
 
 
 def test_where_a_key_is_wanted_the_page_asks_for_it_once(
-    url: str, device: Device, browser: Browser
+    url: str, device: Device, page: Page
 ) -> None:
     url = url.replace("127.0.0.1", STRANGE_NAME)
     _, made = device.request("POST", "/keys", {"add": "phone"})
-    browser.open(url)
-    browser.until("document.getElementById('key-dialog').open")
-    text = browser.run("document.getElementById('key-dialog').innerText")
+    page.goto(url)
+    wait_for(page, "document.getElementById('key-dialog').open")
+    text = page.inner_text("#key-dialog")
     assert (text.count("coeld key add"), "`" in text) == (1, False)
-    browser.type(made["key"])
-    browser.key("Enter", "\r")
-    browser.until("document.getElementById('model').value === 'tiny'")
-    browser.open(url)
-    browser.until("document.getElementById('model').value === 'tiny'")
-    ask(browser, "hello")
-    browser.until(ANSWERED)
-    assert not browser.run("document.getElementById('key-dialog').open")
+    page.keyboard.insert_text(made["key"])
+    page.keyboard.press("Enter")
+    wait_for(page, "document.getElementById('model').value === 'tiny'")
+    page.goto(url)
+    wait_for(page, "document.getElementById('model').value === 'tiny'")
+    ask(page, "hello")
+    wait_for(page, ANSWERED)
+    assert not page.evaluate("document.getElementById('key-dialog').open")
 
 
 def test_a_swarm_without_a_model_says_what_to_do(tmp_path: Path, browser: Browser) -> None:
     (port,) = free_ports(1)
     one = Device(tmp_path / "one", tmp_path / "empty", api={"tcp_port": port})
-    with running(one):
+    with running(one), new_page(browser, **PHONE) as page:
         one.wait(lambda status: bool(status["engine"]["trouble"]))
-        browser.emulate_screen(390, 844)
-        browser.open(f"http://127.0.0.1:{port}/")
-        browser.until("document.querySelector('#verdict .command code')")
+        page.goto(f"http://127.0.0.1:{port}/")
+        wait_for(page, "document.querySelector('#verdict .command code')")
         verdict = one.request("GET", "/status")[1]["verdict"]
-        assert text_of(browser, "#verdict strong") == verdict["summary"]
-        assert text_of(browser, "#verdict .command code") == verdict["command"]
+        assert page.text_content("#verdict strong") == verdict["summary"]
+        assert page.text_content("#verdict .command code") == verdict["command"]
         assert verdict["command"].endswith(f"--store {tmp_path}/empty")
-        assert not browser.run("document.getElementById('swarm').checkVisibility()")
-        assert browser.run("document.documentElement.scrollWidth") == 390
+        assert not page.evaluate("document.getElementById('swarm').checkVisibility()")
+        assert page.evaluate("document.documentElement.scrollWidth") == 390
 
 
-def test_an_answer_that_was_cut_off_says_so(url: str, browser: Browser) -> None:
-    browser.open(url)
-    ask(browser, "full")
-    browser.until("document.querySelector('.reply footer')?.innerText.includes('cut off')")
+def test_an_answer_that_was_cut_off_says_so(url: str, page: Page) -> None:
+    page.goto(url)
+    ask(page, "full")
+    wait_for(page, "document.querySelector('.reply footer')?.innerText.includes('cut off')")
 
 
-def test_a_group_shows_every_share_and_memory_counts_all_open_models(
-    url: str, browser: Browser
-) -> None:
+def test_a_group_shows_every_share_and_memory_counts_all_open_models(url: str, page: Page) -> None:
     status = swarm(member(0), member(1), member(2))
     large, standby, me = (one["node"] for one in status["node"]["members"])
     primary = {
@@ -231,7 +234,7 @@ def test_a_group_shows_every_share_and_memory_counts_all_open_models(
     }
     status["node"]["routes"]["primary"] = primary
     status["node"]["owners"] = primary | {standby: [[0, 0, 8], [1, 0, 8]]}
-    browser.open(url)
+    page.goto(url)
     shown = f"""(async () => {{
         const {{ facts }} = await import("/page/facts.js");
         const {{ draw }} = await import("/page/picture.js");
@@ -247,7 +250,7 @@ def test_a_group_shows_every_share_and_memory_counts_all_open_models(
             document.getElementById("verdict").textContent,
         ];
     }})()"""
-    bands, lines, devices, verdict = browser.run(shown)
+    bands, lines, devices, verdict = page.evaluate(shown)
     assert (bands, lines) == (["13.5px", "4.5px"], [large, me])
     assert devices == [[[], 340], [[0, 1], 340], [[], 340]]
     assert verdict == "Loading.40 %, about 5 min left"
@@ -258,16 +261,18 @@ def test_a_group_shows_every_share_and_memory_counts_all_open_models(
         draw(log, { messages: [{ role: "assistant", content: "", prompt }] }, true, {});
         return log.querySelector("footer").textContent;
     })()"""
-    assert browser.run(drawn) == "Reading the prompt: 25 % (2,475 of 9,900 tokens), about 45 s left"
+    assert (
+        page.evaluate(drawn) == "Reading the prompt: 25 % (2,475 of 9,900 tokens), about 45 s left"
+    )
 
 
-def test_every_member_that_answers_alone_has_the_whole_share(url: str, browser: Browser) -> None:
+def test_every_member_that_answers_alone_has_the_whole_share(url: str, page: Page) -> None:
     status = swarm(member(0), member(1), member(2))
     *others, me = (one["node"] for one in status["node"]["members"])
     whole = [[layer, 0, 8] for layer in range(30)]
     status["node"]["routes"] |= {"primary": {me: whole}, "answering_alone": others}
     status["node"]["owners"] = dict.fromkeys([*others, me], whole)
-    browser.open(url)
+    page.goto(url)
     shown = f"""(async () => {{
         const {{ facts }} = await import("/page/facts.js");
         const {{ draw }} = await import("/page/picture.js");
@@ -275,47 +280,46 @@ def test_every_member_that_answers_alone_has_the_whole_share(url: str, browser: 
         draw(facts(status, [status]));
         return [...document.querySelectorAll("text.figure")].map((figure) => figure.textContent);
     }})()"""
-    assert browser.run(shown) == ["100%"] * 3
+    assert page.evaluate(shown) == ["100%"] * 3
 
 
 def test_a_system_prompt_a_text_file_and_an_edit_reach_the_model_and_are_saved(
-    url: str, browser: Browser
+    url: str, page: Page
 ) -> None:
     def sent() -> list[tuple[str, str]]:
         saved = "JSON.parse(Object.values(localStorage)[0]).messages.at(-1).content"
-        return [(m["role"], m["content"]) for m in json.loads(browser.run(saved))["messages"]]
+        return [(m["role"], m["content"]) for m in json.loads(page.evaluate(saved))["messages"]]
 
-    browser.open(url)
-    click(browser, "#system summary")
-    browser.run("document.getElementById('system-text').focus()")
-    browser.type("Be brief.")
-    browser.run("""{
+    page.goto(url)
+    page.click("#system summary")
+    page.fill("#system-text", "Be brief.")
+    page.evaluate("""{
         const data = new DataTransfer();
         data.items.add(new File(["<b>Grüße</b>"], "a.txt"));
         data.items.add(new File([new Uint8Array([1, 0, 2])], "b.bin"));
         data.items.add(new File(["x".repeat(500001)], "c.txt"));
         dispatchEvent(new DragEvent("drop", { dataTransfer: data }));
     }""")
-    browser.until("document.querySelectorAll('#attached [role=alert]').length === 2")
-    ask(browser, "first")
-    browser.until(ANSWERED)
-    ask(browser, "second")
-    browser.until("document.querySelectorAll('.reply').length === 2 && " + ANSWERED)
+    wait_for(page, "document.querySelectorAll('#attached [role=alert]').length === 2")
+    ask(page, "first")
+    wait_for(page, ANSWERED)
+    ask(page, "second")
+    wait_for(page, "document.querySelectorAll('.reply').length === 2 && " + ANSWERED)
 
-    browser.open(url)
-    click(browser, ".question .edit")
-    browser.run("document.querySelector('.question textarea').value = 'changed echo'")
-    click(browser, ".question .resend")
-    browser.until("document.querySelectorAll('#log article').length === 2 && " + ANSWERED)
+    page.goto(url)
+    page.click(".question .edit")
+    page.evaluate("document.querySelector('.question textarea').value = 'changed echo'")
+    page.click(".question .resend")
+    wait_for(page, "document.querySelectorAll('#log article').length === 2 && " + ANSWERED)
     quoted = "--- File: a.txt ---\n<b>Grüße</b>\n--- End of a.txt ---"
     assert sent() == [("system", "Be brief."), ("user", f"{quoted}\n\nchanged echo")]
-    assert text_of(browser, ".question p") == "changed echo"
-    assert text_of(browser, ".question pre") == "<b>Grüße</b>"
-    assert browser.complaints == []
+    assert page.text_content(".question p") == "changed echo"
+    assert page.text_content(".question pre") == "<b>Grüße</b>"
+    assert page.complaints == []
 
 
 @pytest.mark.slow
-def test_an_owner_gets_a_phone_in_and_invites_a_device(tmp_path: Path, browser: Browser) -> None:
+def test_an_owner_gets_a_phone_in_and_invites_a_device(tmp_path: Path, page: Page) -> None:
     """The first invitation restarts the agent with a swarm key, so this has a device of its own."""
     (port,) = free_ports(1)
     url = f"http://{STRANGE_NAME}:{port}/"
@@ -323,27 +327,27 @@ def test_an_owner_gets_a_phone_in_and_invites_a_device(tmp_path: Path, browser: 
     with running(one):
         one.wait(lambda _: True)
         owner = one.request("POST", "/keys", {"add": "me", "owner": True})[1]["key"]
-        browser.open(f"{url}#key={owner}")
-        browser.run("navigator.clipboard = { writeText: (text) => { window.copied = text } }")
-        click(browser, "#show-adding")
-        click(browser, "#pair button")
-        browser.until("document.querySelector('.qr')")
-        click(browser, "#adding-result button")
-        link = browser.run("copied")
+        page.goto(f"{url}#key={owner}")
+        page.evaluate("navigator.clipboard = { writeText: (text) => { window.copied = text } }")
+        page.click("#show-adding")
+        page.click("#pair button")
+        wait_for(page, "document.querySelector('.qr')")
+        page.click("#adding-result button")
+        link = page.evaluate("copied")
         assert link.startswith(f"{url}#key=coeld-")
 
-        browser.run("localStorage.setItem('coeld.key', 'revoked')")
-        browser.open("about:blank")
-        browser.open(link)
-        browser.until("document.querySelector('#devices li')")
-        assert browser.run("location.href") == url
-        click(browser, "#show-adding")
-        click(browser, "#invite")
-        browser.until("document.querySelector('#adding-result [role=alert]')")
-        assert "--owner" in text_of(browser, "#adding-result code")
-        click(browser, "#adding-result button")
-        browser.type(owner)
-        browser.key("Enter", "\r")
-        browser.until("document.querySelector('#adding-result .command')")
-        assert text_of(browser, "#adding-result code").startswith("coeld join ")
+        page.evaluate("localStorage.setItem('coeld.key', 'revoked')")
+        page.goto("about:blank")
+        page.goto(link)
+        wait_for(page, "document.querySelector('#devices li')")
+        assert page.evaluate("location.href") == url
+        page.click("#show-adding")
+        page.click("#invite")
+        wait_for(page, "document.querySelector('#adding-result [role=alert]')")
+        assert "--owner" in page.text_content("#adding-result code")
+        page.click("#adding-result button")
+        page.keyboard.insert_text(owner)
+        page.keyboard.press("Enter")
+        wait_for(page, "document.querySelector('#adding-result .command')")
+        assert page.text_content("#adding-result code").startswith("coeld join ")
         one.wait(lambda status: status["network"]["encrypted"])

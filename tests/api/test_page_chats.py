@@ -8,11 +8,16 @@ import pytest
 
 from lab.daemons.agents import running, serving
 from lab.daemons.driver import free_ports
-from lab.waiting import until
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
-from tests.harness.browser import Browser
-from tests.harness.page import ANSWERED, ask, click, fill, last_message, text_of
+from tests.harness.page import (
+    ANSWERED,
+    Page,
+    ask,
+    fill,
+    last_message,
+    wait_for,
+)
 
 pytestmark = pytest.mark.swarm
 SAMPLES = Path(__file__).parents[1] / "samples"
@@ -90,19 +95,17 @@ RENDER = """async (text, step) => {
 
 
 @pytest.mark.slow
-def test_a_growing_answer_is_parsed_in_linear_time(url: str, browser: Browser) -> None:
-    browser.open(url)
+def test_a_growing_answer_is_parsed_in_linear_time(url: str, page: Page) -> None:
+    page.goto(url)
     for line, times_max in ("- one long list\n", 18), ("One of many paragraphs.\n\n", 2):
         text = line * 400
-        sent = browser.run(f"({RENDER})({text!r}, 100).then((place) => place.sentChars)")
+        sent = page.evaluate(f"({RENDER})({text!r}, 100).then((place) => place.sentChars)")
         assert len(text) < sent < times_max * len(text)
 
 
 @pytest.mark.parametrize("step", [40, pytest.param(1, marks=pytest.mark.slow)])
-def test_markdown_that_grows_ends_up_like_markdown_at_once(
-    url: str, browser: Browser, step: int
-) -> None:
-    browser.open(url)
+def test_markdown_that_grows_ends_up_like_markdown_at_once(url: str, page: Page, step: int) -> None:
+    page.goto(url)
     shown = f"""(async () => {{
         const render = {RENDER}, text = {json.dumps(MARKDOWN)};
         const grown = await render(text, {step}), whole = await render(text, text.length);
@@ -119,7 +122,7 @@ def test_markdown_that_grows_ends_up_like_markdown_at_once(
         }}
         return [same, whole.innerHTML];
     }})()"""
-    assert browser.run(shown) == [True, HTML]
+    assert page.evaluate(shown) == [True, HTML]
 
 
 FORMULAS = r"""It costs $5 or $6, and `$x$` is code. Invalid: $\left( x$.
@@ -130,159 +133,150 @@ $$
 $$"""
 
 
-def test_formulas_become_mathml_without_links_styles_or_markup(url: str, browser: Browser) -> None:
-    browser.open(url)
-    browser.run(f"({RENDER})({json.dumps(FORMULAS)}, 1000).then(() => true)")
-    browser.until("document.querySelectorAll('#ideas math').length === 3")
-    shown = text_of(browser, "#ideas")
+def test_formulas_become_mathml_without_links_styles_or_markup(url: str, page: Page) -> None:
+    page.goto(url)
+    page.evaluate(f"({RENDER})({json.dumps(FORMULAS)}, 1000).then(() => true)")
+    wait_for(page, "document.querySelectorAll('#ideas math').length === 3")
+    shown = page.text_content("#ideas")
     assert r"It costs $5 or $6, and $x$ is code. Invalid: $\left( x$." in shown
     assert "Valid: a1<b1, π." in shown
     assert "<img" in shown
-    assert text_of(browser, "#ideas math[display=block] mfrac") == "12"
-    assert not browser.run(
+    assert page.text_content("#ideas math[display=block] mfrac") == "12"
+    assert not page.evaluate(
         "document.querySelector('#ideas :is(img, li, [href], [style], [width])')"
     )
-    assert browser.complaints == []
+    assert page.complaints == []
 
 
-def test_settings_reach_the_model_and_a_failed_retry_keeps_the_answer(
-    url: str, browser: Browser
-) -> None:
-    browser.open(url)
-    browser.until("!document.getElementById('reasoning').hidden")
-    assert browser.run("document.activeElement.id") == "text"
+def test_settings_reach_the_model_and_a_failed_retry_keeps_the_answer(url: str, page: Page) -> None:
+    page.goto(url)
+    wait_for(page, "!document.getElementById('reasoning').hidden")
+    assert page.evaluate("document.activeElement.id") == "text"
     for ident, value in ("temperature", "3"), ("kl-budget", "0.03"), ("reasoning", "off"):
-        fill(browser, ident, value)
-    ask(browser, "echo")
-    assert browser.run("document.activeElement.id") == "temperature"
-    fill(browser, "temperature", "0")
-    fill(browser, "reasoning-budget", "64")
-    click(browser, "#send")
-    browser.until(ANSWERED)
-    answer = last_message(browser)["content"]
+        fill(page, ident, value)
+    ask(page, "echo")
+    assert page.evaluate("document.activeElement.id") == "temperature"
+    fill(page, "temperature", "0")
+    fill(page, "reasoning-budget", "64")
+    page.click("#send")
+    wait_for(page, ANSWERED)
+    answer = last_message(page)["content"]
     sent = {"temperature": 0, "kl_budget": 0.03, "effort": "none", "reasoning_budget_tokens": 64}
     assert sent.items() <= json.loads(answer).items()
 
     no_parser = "{ const f = fetch; fetch = (u, o) => f(u.replace('/markdown', '/none'), o) }"
-    browser.command("Page.addScriptToEvaluateOnNewDocument", source=no_parser)
-    browser.open(url)
-    browser.until(f"{ANSWERED} && !document.getElementById('reasoning').hidden")
-    assert text_of(browser, ".reply .text") == answer
+    page.add_init_script(no_parser)
+    page.goto(url)
+    wait_for(page, f"{ANSWERED} && !document.getElementById('reasoning').hidden")
+    assert page.text_content(".reply .text") == answer
     assert (
-        text_of(browser, "#system-preview")
+        page.text_content("#system-preview")
         == "temperature 0 · kl_budget 0.03 · reasoning_budget_tokens 64"
     )
 
     for question, kept_in in ("toolong", ".text"), ("fail", ".previous p"):
-        browser.run(f"document.querySelector('.question').message.content = {question!r}")
-        browser.run("document.querySelector('.reply').classList.add('old')")
-        click(browser, ".reply footer button:last-of-type")
-        browser.until("document.querySelector('.reply:not(.old, .busy) .trouble:not([hidden])')")
-        assert text_of(browser, f".reply {kept_in}") == answer
-        assert browser.run("document.activeElement.id") == "text"
+        page.evaluate(f"document.querySelector('.question').message.content = {question!r}")
+        page.evaluate("document.querySelector('.reply').classList.add('old')")
+        page.click(".reply footer button:last-of-type")
+        wait_for(page, "document.querySelector('.reply:not(.old, .busy) .trouble:not([hidden])')")
+        assert page.text_content(f".reply {kept_in}") == answer
+        assert page.evaluate("document.activeElement.id") == "text"
 
-    fill(browser, "model", "without-switch")
-    browser.until("document.getElementById('reasoning').hidden")
+    fill(page, "model", "without-switch")
+    wait_for(page, "document.getElementById('reasoning').hidden")
 
 
-def imported(browser: Browser, text: str) -> str:
+def imported(page: Page, text: str) -> str:
     """Returns the page's report."""
-    browser.run(f"""{{
-        const data = new DataTransfer(), input = document.getElementById("import-file");
-        document.getElementById("chats-note").textContent = "";
-        data.items.add(new File([{json.dumps(text)}], "a.json"));
-        input.files = data.files;
-        input.dispatchEvent(new Event("change"));
-    }}""")
-    browser.until("document.getElementById('chats-note').textContent")
-    return text_of(browser, "#chats-note")
+    page.evaluate("document.getElementById('chats-note').textContent = ''")
+    file = {"name": "a.json", "mimeType": "application/json", "buffer": text.encode()}
+    page.set_input_files("#import-file", file)
+    wait_for(page, "document.getElementById('chats-note').textContent")
+    return page.text_content("#chats-note")
 
 
 def archive(*chats: object) -> str:
     return json.dumps({"format": "coeld-chats", "version": 1, "chats": chats})
 
 
-def titles(browser: Browser) -> list[str]:
-    return browser.run(
-        "[...document.querySelectorAll('nav li')].map((li) => li.firstChild.textContent)"
-    )
+def titles(page: Page) -> list[str]:
+    return page.locator("nav li > :first-child").all_text_contents()
 
 
-def test_chats_are_searched_renamed_exported_and_imported(
-    url: str, browser: Browser, tmp_path: Path
-) -> None:
+def test_chats_are_searched_renamed_exported_and_imported(url: str, page: Page) -> None:
     """The sample chats-2 was saved by commit cb53671a."""
-    browser.open(url)
+    page.goto(url)
     for sample in "state-1", "chats-2":
         saved = (SAMPLES / sample / "local-storage.json").read_text()
-        browser.run(f"Object.assign(localStorage, {saved}), 0")
-    browser.open(url)
-    browser.until(ANSWERED)
-    assert text_of(browser, "#system-preview") == "Be brief."
+        page.evaluate(f"Object.assign(localStorage, {saved}), 0")
+    page.goto(url)
+    wait_for(page, ANSWERED)
+    assert page.text_content("#system-preview") == "Be brief."
     for query in "SAID grüße", "grusse":
-        fill(browser, "search", query)
-        assert titles(browser) == ["Grüße, **world**"]
-    browser.run("prompt = () => '<b>Greeting</b>'")
-    click(browser, ".rename")
+        fill(page, "search", query)
+        assert titles(page) == ["Grüße, **world**"]
+    page.once("dialog", lambda dialog: dialog.accept("<b>Greeting</b>"))
+    page.hover("nav li")
+    page.click(".rename")
 
-    browser.command("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(tmp_path))
-    click(browser, "#export")
-    until(lambda: any(tmp_path.glob("*.json")))
-    exported = next(tmp_path.glob("*.json")).read_text()
-    browser.run("localStorage.clear()")
-    browser.open(url)
+    with page.expect_download() as download:
+        page.click("#export")
+    exported = download.value.path().read_text()
+    page.evaluate("localStorage.clear()")
+    page.goto(url)
     remote_image = exported.replace("data:image/", "https://example.org/")
     for damaged in exported[:-9], exported.replace('"content"', '"x"'), remote_image, "[]":
-        assert imported(browser, damaged).endswith("Nothing was imported.")
-    assert imported(browser, exported) == "Imported 2 of 2 chats."
-    assert imported(browser, exported) == "Imported 0 of 2 chats. Already here: 2."
-    assert titles(browser) == ["Read this", "<b>Greeting</b>"]
-    assert browser.run(SAVED) == json.loads(exported)["chats"]
+        assert imported(page, damaged).endswith("Nothing was imported.")
+    assert imported(page, exported) == "Imported 2 of 2 chats."
+    assert imported(page, exported) == "Imported 0 of 2 chats. Already here: 2."
+    assert titles(page) == ["Read this", "<b>Greeting</b>"]
+    assert page.evaluate(SAVED) == json.loads(exported)["chats"]
 
-    browser.run("prompt = () => 'Renamed'")
-    click(browser, ".rename")
-    assert imported(browser, exported) == "Imported 0 of 2 chats. Already here: 2."
+    page.once("dialog", lambda dialog: dialog.accept("Renamed"))
+    page.hover("nav li")
+    page.click(".rename")
+    assert imported(page, exported) == "Imported 0 of 2 chats. Already here: 2."
     first = json.loads(exported)["chats"][0]
     for ending, count in ("continued elsewhere", 2), ("diverged", 3):
         messages = [*first["messages"], {"role": "user", "content": ending}]
-        assert imported(browser, archive(first | {"messages": messages})).startswith("Imported 1")
-        assert len(titles(browser)) == count
-        assert messages in [one["messages"] for one in browser.run(SAVED)]
-    assert imported(browser, exported) == "Imported 0 of 2 chats. Already here: 2."
-    assert browser.complaints == []
+        assert imported(page, archive(first | {"messages": messages})).startswith("Imported 1")
+        assert len(titles(page)) == count
+        assert messages in [one["messages"] for one in page.evaluate(SAVED)]
+    assert imported(page, exported) == "Imported 0 of 2 chats. Already here: 2."
+    assert page.complaints == []
 
 
-def test_a_long_chat_formats_only_the_answers_near_the_screen(url: str, browser: Browser) -> None:
+def test_a_long_chat_formats_only_the_answers_near_the_screen(url: str, page: Page) -> None:
     turn = [{"role": "user", "content": "Why?"}, {"role": "assistant", "content": "**Because.**"}]
     messages = [turn[0], {"role": "assistant", "content": "word " * 20_100}, *turn * 100]
-    browser.open(url)
-    imported(browser, archive({"title": "Long", "at": 1, "messages": messages}))
-    click(browser, "nav li button")
-    browser.until("document.querySelector('.reply:last-child strong')")
-    assert browser.run("document.querySelectorAll('.reply strong').length") < 30
-    browser.run("log.scrollTop = 0")
-    browser.until("document.querySelector('.reply small').textContent.includes('too long')")
-    browser.run("log.children[3].scrollIntoView()")
-    browser.until("log.children[3].querySelector('strong')")
-    assert not browser.run("log.children[101].querySelector('strong')")
+    page.goto(url)
+    imported(page, archive({"title": "Long", "at": 1, "messages": messages}))
+    page.click("nav li button")
+    wait_for(page, "document.querySelector('.reply:last-child strong')")
+    assert page.locator(".reply strong").count() < 30
+    page.evaluate("log.scrollTop = 0")
+    wait_for(page, "document.querySelector('.reply small').textContent.includes('too long')")
+    page.evaluate("log.children[3].scrollIntoView()")
+    wait_for(page, "log.children[3].querySelector('strong')")
+    assert not page.evaluate("log.children[101].querySelector('strong')")
 
 
 @pytest.mark.slow
-def test_a_full_browser_says_so_and_keeps_its_chats(url: str, browser: Browser) -> None:
+def test_a_full_browser_says_so_and_keeps_its_chats(url: str, page: Page) -> None:
     messages = [{"role": "user", "content": "x" * 2_000_000}]
     chats = [{"title": "Large", "at": at, "messages": messages} for at in range(3)]
-    browser.open(url)
-    report = imported(browser, archive(*chats))
+    page.goto(url)
+    report = imported(page, archive(*chats))
     assert report.startswith("Imported 2 of 3 chats. This browser has no room")
-    assert len(titles(browser)) == 2
+    assert len(titles(page)) == 2
 
 
 @pytest.mark.slow
-def test_sending_scrolls_to_the_answer(url: str, browser: Browser) -> None:
-    browser.open(url)
-    ask(browser, "line\n" * 100)
-    browser.until(ANSWERED)
-    browser.run("log.scrollTop = 0")
-    ask(browser, "more")
-    browser.until(f"log.children.length === 4 && {ANSWERED}")
-    assert browser.run("log.scrollHeight - log.scrollTop - log.clientHeight") < 2
+def test_sending_scrolls_to_the_answer(url: str, page: Page) -> None:
+    page.goto(url)
+    ask(page, "line\n" * 100)
+    wait_for(page, ANSWERED)
+    page.evaluate("log.scrollTop = 0")
+    ask(page, "more")
+    wait_for(page, f"log.children.length === 4 && {ANSWERED}")
+    assert page.evaluate("log.scrollHeight - log.scrollTop - log.clientHeight") < 2

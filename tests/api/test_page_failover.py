@@ -11,8 +11,15 @@ from lab.daemons.agents import running, serving
 from lab.daemons.driver import free_ports
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
-from tests.harness.browser import STRANGE_NAME, Browser
-from tests.harness.page import ANSWERED, ask, last_message, manual_example, text_of
+from tests.harness.page import (
+    ANSWERED,
+    STRANGE_NAME,
+    Page,
+    ask,
+    last_message,
+    manual_example,
+    wait_for,
+)
 
 pytestmark = pytest.mark.swarm
 FRAME_READY = "document.querySelector('iframe')?.ready"
@@ -33,101 +40,100 @@ class Pair:
 
 
 @pytest.fixture
-def pair(tmp_path: Path, browser: Browser) -> Iterator[Pair]:
+def pair(tmp_path: Path, page: Page) -> Iterator[Pair]:
     made = Pair(tmp_path)
     with running(made.attic):
         made.attic.wait(serving)
-        browser.open(made.urls[0])
+        page.goto(made.urls[0])
         with running(made.shed):
-            browser.until(FRAME_READY)
+            wait_for(page, FRAME_READY)
             made.shed.wait(serving)
             yield made
 
 
 @pytest.mark.timing
 def test_reasoning_continues_at_a_member_when_the_device_falls_silent(
-    pair: Pair, browser: Browser
+    pair: Pair, page: Page
 ) -> None:
     stranger = pair.urls[1].replace("127.0.0.1", "localhost")
     reaches = "{}.fetch('{}healthz').then(() => true, () => false)".format
-    assert browser.run(reaches("frames[0]", pair.urls[1]))
-    assert not browser.run(reaches("window", pair.urls[1]))
-    assert not browser.run(reaches("frames[0]", stranger))
-    assert browser.run(f"fetch('page/member?url={stranger}').then((r) => r.status)") == 404
+    assert page.evaluate(reaches("frames[0]", pair.urls[1]))
+    assert not page.evaluate(reaches("window", pair.urls[1]))
+    assert not page.evaluate(reaches("frames[0]", stranger))
+    assert page.evaluate(f"fetch('page/member?url={stranger}').then((r) => r.status)") == 404
 
-    assert not browser.run(WARNS_OF_RELOAD)
-    ask(browser, "I will echo ponder")
-    browser.until(REASONED)
+    assert not page.evaluate(WARNS_OF_RELOAD)
+    ask(page, "I will echo ponder")
+    wait_for(page, REASONED)
     question = [{"role": "user", "content": "I will echo ponder"}]
     program = manual_example()(pair.urls, "none", "tiny", question)
     assert (next(program), next(program)) == ("", "")  # the role and the reasoning
     pair.attic.process.send_signal(signal.SIGSTOP)
-    browser.until(ANSWERED)
+    wait_for(page, ANSWERED)
     pair.attic.kill()
 
-    reply = last_message(browser)
+    reply = last_message(page)
     for request in map(json.loads, (reply["content"], "".join(program))):
         assert request["continue_final"]
         assert request["messages"][1]["reasoning"] == reply["reasoning"] == "I will echo"
-    assert text_of(browser, ".notice") == "attic stopped answering, so shed continued."
-    assert text_of(browser, "#devices .dead strong") == "attic"
-    assert browser.run(WARNS_OF_RELOAD)
-    assert browser.run("document.getElementById('rescue').checkVisibility()")
+    assert page.text_content(".notice") == "attic stopped answering, so shed continued."
+    assert page.text_content("#devices .dead strong") == "attic"
+    assert page.evaluate(WARNS_OF_RELOAD)
+    assert page.evaluate("document.getElementById('rescue').checkVisibility()")
 
 
 @pytest.mark.slow
-def test_text_continues_after_a_shutdown_and_the_page_returns(pair: Pair, browser: Browser) -> None:
-    ask(browser, "slowly")
-    browser.until("document.querySelector('.reply .text')?.textContent")
+def test_text_continues_after_a_shutdown_and_the_page_returns(pair: Pair, page: Page) -> None:
+    ask(page, "slowly")
+    wait_for(page, "document.querySelector('.reply .text')?.textContent")
     pair.attic.stop()
-    browser.until(ANSWERED)
-    before, _, received = last_message(browser)["content"].partition("you said: ")
+    wait_for(page, ANSWERED)
+    before, _, received = last_message(page)["content"].partition("you said: ")
     assert before == received != ""
     pair.attic.start()
-    browser.until("document.getElementById('devices').textContent.includes('atticthis device')")
-    assert not browser.run(WARNS_OF_RELOAD)
+    wait_for(page, "document.getElementById('devices').textContent.includes('atticthis device')")
+    assert not page.evaluate(WARNS_OF_RELOAD)
 
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_a_device_that_is_too_busy_for_status_keeps_its_answer(
-    pair: Pair, browser: Browser
-) -> None:
-    ask(browser, "Hm ponder")
-    browser.until(REASONED)
-    browser.command("Fetch.enable", patterns=[{"urlPattern": f"{pair.urls[0]}status*"}])
+def test_a_device_that_is_too_busy_for_status_keeps_its_answer(pair: Pair, page: Page) -> None:
+    ask(page, "Hm ponder")
+    wait_for(page, REASONED)
+    stalled = {"patterns": [{"urlPattern": f"{pair.urls[0]}status*"}]}
+    page.context.new_cdp_session(page).send("Fetch.enable", stalled)
     polls = f"performance.getEntriesByName('{pair.urls[1]}status?model=tiny').length"
-    browser.until(f"frames[0].{polls} > 3")
+    wait_for(page, f"frames[0].{polls} > 3")
     assert len(pair.attic.status()["requests"]) == 1
     assert "requests" not in pair.shed.status()["api"]
 
 
-def test_an_outdated_address_is_not_contacted(pair: Pair, browser: Browser) -> None:
+def test_an_outdated_address_is_not_contacted(pair: Pair, page: Page) -> None:
     """Another machine may have that address by now, and would get the page's key."""
-    ask(browser, "Hm ponder")
-    browser.until(REASONED)
-    browser.run("{ let now = Date.now(); Date.now = () => (now += 61_000) }")
+    ask(page, "Hm ponder")
+    wait_for(page, REASONED)
+    page.evaluate("{ let now = Date.now(); Date.now = () => (now += 61_000) }")
     pair.attic.kill()
-    browser.until("document.querySelector('#verdict a') && !document.querySelector('.busy')")
-    assert browser.run("frames[0].performance.getEntriesByType('resource').length") == 0
-    assert browser.run("document.querySelector('#verdict a').href") == pair.urls[1]
-    assert browser.run(REASONED) == "Hm"
-    assert text_of(browser, ".trouble").startswith("attic does not answer.")
-    assert browser.run(WARNS_OF_RELOAD)
+    wait_for(page, "document.querySelector('#verdict a') && !document.querySelector('.busy')")
+    assert page.evaluate("frames[0].performance.getEntriesByType('resource').length") == 0
+    assert page.evaluate("document.querySelector('#verdict a').href") == pair.urls[1]
+    assert page.evaluate(REASONED) == "Hm"
+    assert page.text_content(".trouble").startswith("attic does not answer.")
+    assert page.evaluate(WARNS_OF_RELOAD)
 
 
 @pytest.mark.slow
-def test_without_an_open_port_the_page_says_why_and_waits(pair: Pair, browser: Browser) -> None:
+def test_without_an_open_port_the_page_says_why_and_waits(pair: Pair, page: Page) -> None:
     """For a page that comes by a name, a member's loopback address is another machine."""
     key = pair.attic.request("POST", "/keys", {"add": "page"})[1]["key"]
-    browser.open(f"{pair.urls[0].replace('127.0.0.1', STRANGE_NAME)}#key={key}")
-    ask(browser, "Hm ponder")
-    browser.until("document.getElementById('requests').textContent")
+    page.goto(f"{pair.urls[0].replace('127.0.0.1', STRANGE_NAME)}#key={key}")
+    ask(page, "Hm ponder")
+    wait_for(page, "document.getElementById('requests').textContent")
     pair.attic.kill()
-    browser.until("document.querySelector('.trouble').textContent.includes('open port')")
-    panel = browser.run("document.getElementById('swarm').innerText")
+    wait_for(page, "document.querySelector('.trouble').textContent.includes('open port')")
+    panel = page.inner_text("#swarm")
     assert "tokens" not in panel
     assert "CPU" not in panel
     pair.attic.start()
-    browser.until(ANSWERED)
-    assert text_of(browser, ".notice") == "attic was interrupted, and continued the answer."
+    wait_for(page, ANSWERED)
+    assert page.text_content(".notice") == "attic was interrupted, and continued the answer."

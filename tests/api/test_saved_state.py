@@ -22,7 +22,10 @@ from lab.daemons.agents import running, serving
 from lab.daemons.driver import free_ports
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
-from tests.harness.browser import FOUND, Browser
+from tests.harness.page import (
+    Page,
+    wait_for,
+)
 
 SAMPLE = Path(__file__).parents[1] / "samples/state-1"
 API_KEY = "coeld-jOAbXu-7EXX9qTTwSD2Zw0jAb3_FTi9ICW1VXDDDewM"
@@ -84,15 +87,13 @@ def test_every_setting_keeps_its_value() -> None:
         assert values.items() <= loaded[section].items()
 
 
-@pytest.mark.skipif(FOUND is None, reason="chromium is not installed")
-def test_the_page_shows_a_saved_chat(device: Device, tmp_path: Path) -> None:
+def test_the_page_shows_a_saved_chat(page: Page, device: Device) -> None:
     restore = f"Object.assign(localStorage, {(SAMPLE / 'local-storage.json').read_text()})"
-    with Browser(tmp_path) as browser:
-        browser.command("Page.addScriptToEvaluateOnNewDocument", source=restore)
-        browser.open(f"http://127.0.0.1:{load(device.config).api.tcp_port}/")
-        browser.until("document.querySelector('#chat-list button')")
-        browser.run("document.querySelector('#chat-list button').click()")
-        browser.until("document.querySelectorAll('#log article').length === 2")
-        browser.until("document.querySelector('.reply strong')")  # the daemon renders it
-        assert "you said: Grüße, world" in browser.run("document.querySelector('.reply').innerText")
-        assert browser.complaints == []
+    page.add_init_script(restore)
+    page.goto(f"http://127.0.0.1:{load(device.config).api.tcp_port}/")
+    wait_for(page, "document.querySelector('#chat-list button')")
+    page.click("#chat-list button")
+    wait_for(page, "document.querySelectorAll('#log article').length === 2")
+    wait_for(page, "document.querySelector('.reply strong')")  # the daemon renders it
+    assert "you said: Grüße, world" in page.inner_text(".reply")
+    assert page.complaints == []

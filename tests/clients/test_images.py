@@ -20,8 +20,13 @@ from coeld.wire.images import IMAGES_MAX
 from lab.daemons.agents import Daemon, running, serving
 from lab.daemons.driver import free_ports
 from lab.models.tiny_vision import IMAGES, image_file, write_seeing
-from tests.harness.browser import FOUND, Browser
-from tests.harness.page import ANSWERED
+from tests.harness.page import (
+    ANSWERED,
+    FOUND,
+    chromium,
+    new_page,
+    wait_for,
+)
 
 pytestmark = [pytest.mark.swarm, pytest.mark.slow]
 FIRST, SECOND = (base64.b64encode(data).decode() for data in IMAGES)
@@ -180,24 +185,19 @@ def test_the_page_takes_attached_pasted_and_dropped_images(device, tmp_path) -> 
     good, bad = (
         transfer % json.dumps(each)[1:-1] for each in ([SECOND, "b.png"], [HEIC, "c.heic"])
     )
-    with Browser(tmp_path / "profile") as browser:
-        browser.open(device.url)
-        browser.until("document.getElementById('model').value === 'seeing'")
-        picker = browser.command(
-            "Runtime.evaluate", expression="document.getElementById('image-files')"
-        )
-        browser.command(
-            "DOM.setFileInputFiles", files=[str(file)], objectId=picker["result"]["objectId"]
-        )
-        browser.run(f"dispatchEvent(new ClipboardEvent('paste', {{ clipboardData: {good} }}))")
+    with chromium() as browser, new_page(browser) as page:
+        page.goto(device.url)
+        wait_for(page, "document.getElementById('model').value === 'seeing'")
+        page.set_input_files("#image-files", file)
+        page.evaluate(f"dispatchEvent(new ClipboardEvent('paste', {{ clipboardData: {good} }}))")
         for each in (good, bad):
-            browser.run(f"dispatchEvent(new DragEvent('drop', {{ dataTransfer: {each} }}))")
-        browser.until("document.querySelector('#attached p')?.textContent.includes('c.heic')")
-        browser.run("document.querySelector('#attached button:nth-child(3)').click()")
-        browser.run("document.getElementById('send').click()")
-        browser.until(ANSWERED)
-        browser.open(device.url)
+            page.evaluate(f"dispatchEvent(new DragEvent('drop', {{ dataTransfer: {each} }}))")
+        wait_for(page, "document.querySelector('#attached p')?.textContent.includes('c.heic')")
+        page.click("#attached button:nth-child(3)")
+        page.click("#send")
+        wait_for(page, ANSWERED)
+        page.goto(device.url)
         widths = "[...document.querySelectorAll('.question img')].map((one) => one.naturalWidth)"
-        browser.until(f"String({widths}) === '150,61'")
-        assert browser.run("document.querySelector('.trouble').textContent") == ""
-        assert not browser.complaints
+        wait_for(page, f"String({widths}) === '150,61'")
+        assert page.text_content(".trouble") == ""
+        assert not page.complaints

@@ -11,8 +11,14 @@ from coeld.store.store import Store, default_store
 from lab.daemons import driver
 from lab.daemons.agents import Daemon, running, serving
 from lab.models.drawn_images import MODEL, cases
-from tests.harness.browser import FOUND, Browser
-from tests.harness.page import ANSWERED, ask
+from tests.harness.page import (
+    ANSWERED,
+    FOUND,
+    ask,
+    chromium,
+    new_page,
+    wait_for,
+)
 
 pytestmark = [pytest.mark.swarm, pytest.mark.slow]
 FIRST, SECOND = "What color is the house?", "Describe the picture in detail."
@@ -33,22 +39,17 @@ def by_ollama(url: str, photo: bytes) -> None:
         assert "green" in client.chat(MODEL, turns, options=options).message.content.lower()
 
 
-def by_page(url: str, photo, profile) -> None:
-    with Browser(profile) as browser:
-        browser.open(url)
-        browser.until(f"document.getElementById('model').value === '{MODEL}'")
-        found = browser.command(
-            "Runtime.evaluate", expression="document.getElementById('image-files')"
-        )
-        browser.command(
-            "DOM.setFileInputFiles", files=[str(photo)], objectId=found["result"]["objectId"]
-        )
+def by_page(url: str, photo) -> None:
+    with chromium() as browser, new_page(browser) as page:
+        page.goto(url)
+        wait_for(page, f"document.getElementById('model').value === '{MODEL}'")
+        page.set_input_files("#image-files", photo)
         for count, question in enumerate((FIRST, "Is there a sun? Answer yes or no."), 1):
-            ask(browser, question)
-            browser.until(f"document.querySelectorAll('.reply').length === {count}")
-            browser.until(ANSWERED, WAIT_S)
-        print(browser.run("document.getElementById('log').innerText"))
-        assert not browser.complaints
+            ask(page, question)
+            wait_for(page, f"document.querySelectorAll('.reply').length === {count}")
+            wait_for(page, ANSWERED, WAIT_S)
+        print(page.inner_text("#log"))
+        assert not page.complaints
 
 
 def test_a_second_question_outlives_a_device(tmp_path) -> None:
@@ -75,7 +76,7 @@ def test_a_second_question_outlives_a_device(tmp_path) -> None:
         )
         by_ollama(url, photo.read_bytes())
         if FOUND:
-            by_page(url, photo, tmp_path / "profile")
+            by_page(url, photo)
 
         data = f"data:image/jpeg;base64,{base64.b64encode(photo.read_bytes()).decode()}"
         parts = [{"type": "image_url", "image_url": {"url": data}}, {"type": "text", "text": FIRST}]

@@ -5,8 +5,14 @@ import tempfile
 from pathlib import Path
 
 from lab.daemons import driver
-from tests.harness import page
-from tests.harness.browser import FOUND, Browser
+from tests.harness.page import (
+    FOUND,
+    ask,
+    chromium,
+    fill,
+    new_page,
+    wait_for,
+)
 
 NAMES = "attic", "garage", "shed"
 QUESTION = "Why is the sky blue? Answer with three short points."
@@ -28,14 +34,14 @@ def main() -> None:
             for device in devices:
                 device.start()
             driver.drain(devices)
-            with Browser(Path(folder, "browser")) as browser:
-                browser.emulate_screen(1280, 800)
-                browser.open(f"http://127.0.0.1:{port}/")
-                browser.until("document.getElementById('model').value")
-                page.fill(browser, "temperature", "0")
-                page.ask(browser, QUESTION)
-                browser.until(THIRD_POINT, ANSWER_S)
-                browser.picture(driver.ROOT / "docs/page.png")
+            with chromium() as browser, new_page(browser) as page:
+                page.set_viewport_size({"width": 1280, "height": 800})
+                page.goto(f"http://127.0.0.1:{port}/")
+                wait_for(page, "document.getElementById('model').value")
+                fill(page, "temperature", "0")
+                ask(page, QUESTION)
+                wait_for(page, THIRD_POINT, ANSWER_S)
+                page.screenshot(path=driver.ROOT / "docs/page.png")
         finally:
             driver.stop(devices)
 

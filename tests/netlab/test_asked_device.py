@@ -6,8 +6,8 @@ With -s, the page's tests print how long the answer paused.
 import re
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from itertools import islice
-from pathlib import Path
 
 import pytest
 
@@ -16,8 +16,17 @@ from lab.daemons import driver
 from lab.daemons.household import PATIENCE_S, HomeDevice, unite
 from lab.network import CABLE, Lab, Network, missing
 from tests.conftest import GRANITE
-from tests.harness.browser import FOUND, Browser
-from tests.harness.page import ANSWERED, ask, fill, last_message, manual_example, text_of
+from tests.harness.page import (
+    ANSWERED,
+    FOUND,
+    ask,
+    chromium,
+    fill,
+    last_message,
+    manual_example,
+    new_page,
+    wait_for,
+)
 
 pytestmark = [pytest.mark.swarm, pytest.mark.model, pytest.mark.slow]
 PORT, BUDGET_MB = 8000, 1100
@@ -80,29 +89,31 @@ def swarm(tmp_path_factory: pytest.TempPathFactory, granite_store: Store) -> Ite
 
 @pytest.mark.skipif(FOUND is None, reason="chromium is not installed")
 @pytest.mark.parametrize("by_name", [True, False], ids=["name", "address"])
-def test_the_page_finishes_the_same_answer(swarm: Swarm, tmp_path: Path, by_name: bool) -> None:
+def test_the_page_finishes_the_same_answer(swarm: Swarm, by_name: bool) -> None:
     """The browser never learns the name's new holder, as with a stale DNS cache."""
     swarm.restore()
     asked = swarm.name_holder()
     host = swarm.hosts[asked.name]
-    with swarm.lab.inside("laptop"):
-        browser = Browser(tmp_path, f"MAP coeld.local {host}")
-    with browser:
-        browser.open(f"http://{'coeld.local' if by_name else host}:{PORT}/#key={swarm.key}")
-        browser.until(f"document.getElementById('model').value === '{GRANITE}'")
-        fill(browser, "temperature", "0")
-        ask(browser, QUESTION)
-        browser.until(f"{SHOWN_CHARS} > 100")
+    with ExitStack() as stack:
+        with swarm.lab.inside("laptop"):
+            page = new_page(stack.enter_context(chromium(f"MAP coeld.local {host}")))
+        page.goto(f"http://{'coeld.local' if by_name else host}:{PORT}/#key={swarm.key}")
+        wait_for(page, f"document.getElementById('model').value === '{GRANITE}'")
+        fill(page, "temperature", "0")
+        ask(page, QUESTION)
+        wait_for(page, f"{SHOWN_CHARS} > 100")
         unplugged_s = swarm.unplug(asked)
-        browser.until("document.querySelector('.stale, #devices :is(.suspect, .dead)')")
-        noticed_s, shown = time.monotonic() - unplugged_s, browser.run(SHOWN_CHARS)
-        browser.until(f"{SHOWN_CHARS} > {shown}")
+        wait_for(page, "document.querySelector('.stale, #devices :is(.suspect, .dead)')")
+        noticed_s, shown = time.monotonic() - unplugged_s, page.evaluate(SHOWN_CHARS)
+        wait_for(page, f"{SHOWN_CHARS} > {shown}")
         pause_s = time.monotonic() - unplugged_s
         print(f"noticed after {noticed_s:.1f} s, continued after {pause_s:.1f} s")
-        browser.until(ANSWERED, PATIENCE_S)
-        assert last_message(browser)["content"] == swarm.expected
-        assert text_of(browser, ".notice").startswith(f"{asked.name} stopped answering, so ")
-        browser.until("document.querySelector('.reply li') && !document.querySelector('.unparsed')")
+        wait_for(page, ANSWERED, PATIENCE_S)
+        assert last_message(page)["content"] == swarm.expected
+        assert page.text_content(".notice").startswith(f"{asked.name} stopped answering, so ")
+        wait_for(
+            page, "document.querySelector('.reply li') && !document.querySelector('.unparsed')"
+        )
 
 
 def test_the_manuals_program_finishes_the_same_answer(swarm: Swarm) -> None:
