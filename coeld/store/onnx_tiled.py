@@ -54,7 +54,7 @@ class TiledGraph:
         return self._op("Gemm", x, weight, *bias, out=out, transB=1, alpha=alpha)
 
     def _row_major(self, x: str, name: str) -> str:
-        """Computes x @ W.T of an expert's matrix that is not tiled."""
+        """Computes x @ W.T + b of an expert's matrix that is not tiled."""
         weight = f"{name}.w"
         _, n, row_bytes = self._tensors[weight].shape
         if scales := self._tensors.get(f"{name}.s"):
@@ -65,7 +65,8 @@ class TiledGraph:
             blocks = self._op("Reshape", levels, [n, scales.shape[-1], -1])
             weight = self._op("Mul", blocks, self._op("Reshape", f"{name}.s", [n, -1, 1]))
             x = self._in_int8(x, scales.shape[-1])
-        return self._op("Gemm", x, self._op("Reshape", weight, [n, -1]), transB=1)
+        bias = [f"{name}.b"] if f"{name}.b" in self._tensors else []
+        return self._op("Gemm", x, self._op("Reshape", weight, [n, -1]), *bias, transB=1)
 
     def _in_int8(self, x: str, blocks: int) -> str:
         """Rounds activations block by block, as QMoE does."""

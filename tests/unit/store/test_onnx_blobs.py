@@ -21,6 +21,7 @@ from lab.models.memory_checkpoint import huggingface
 from tests.reference import gguf_numpy
 
 Imported = tuple[Store, Manifest]
+GEGLU = Activation(1.5957691, cubic=0.044715)
 INT8_NOISE = 0.03
 """Relative error that quantising activations to int8 may cause in one block."""
 
@@ -98,7 +99,7 @@ def test_padding_takes_every_place_to_every_alignment() -> None:
 
 
 @pytest.mark.parametrize("bits", [2, 3, 4, 8, 32])
-@pytest.mark.parametrize("activation", [Activation(), Activation(1.702, 1.0, 7.0)])
+@pytest.mark.parametrize("activation", [Activation(), Activation(1.702, 1.0, 7.0), GEGLU])
 @pytest.mark.parametrize("biased", [False, True])
 def test_an_expert_runs_alone_and_agrees_with_numpy(
     tiny: Manifest, bits: int, activation: Activation, biased: bool
@@ -129,7 +130,8 @@ def test_an_expert_runs_alone_and_agrees_with_numpy(
     u = x @ fc1[1::2].T + expert.get("up.b", 0)
     if activation.limit:
         g, u = np.minimum(g, 7), np.clip(u, -7, 7)
-    hidden = g / (1 + np.exp(-activation.alpha * g)) * (u + activation.beta)
+    sigmoid = (1 + np.tanh(activation.alpha * g * (1 + activation.cubic * g**2) / 2)) / 2
+    hidden = g * sigmoid * (u + activation.beta)
     wanted = (hidden @ fc2.T + expert.get("down.b", 0)) * gate
     assert relative_error(found, wanted) < (1e-5 if bits == 32 else INT8_NOISE)
 
