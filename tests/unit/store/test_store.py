@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from random import Random
 
 import numpy as np
 import pytest
@@ -16,6 +17,7 @@ from coeld.store.manifest import Manifest
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store, default_store, free_bytes
 from tests.fakes.fake_model import install
+from tests.harness.damage import damage
 
 Imported = tuple[Store, Manifest]
 
@@ -25,6 +27,10 @@ def copy(imported: Imported, tmp_path: Path) -> Imported:
     """A store that a test may change."""
     shutil.copytree(imported[0].root, tmp_path / "store")
     return Store(tmp_path / "store"), imported[1]
+
+
+def rot(store: Store, ref: BlobRef) -> None:
+    damage(store.blob_path(ref), "flipped", Random(0))
 
 
 def test_a_manifest_comes_back_as_it_was_saved(imported: Imported) -> None:
@@ -76,34 +82,12 @@ def test_a_blob_of_the_wrong_size_is_not_here(copy: Imported) -> None:
         store.tensors(ref)
 
 
-@pytest.mark.parametrize("damage", ["altered", "missing"])
-def test_verify_names_the_damaged_blob(copy: Imported, damage: str) -> None:
-    store, manifest = copy
-    path = store.blob_path(manifest.experts[0][3])
-    data = bytearray(path.read_bytes())
-    path.unlink()
-    if damage == "altered":
-        data[len(data) // 2] ^= 1
-        path.write_bytes(data)
-    with pytest.raises(BadChecksum, match=path.name):
-        store.verify(manifest.blobs())
-
-
-def rot(store: Store, ref: BlobRef) -> Path:
-    """One bit of a blob turns over."""
-    path = store.blob_path(ref)
-    data = bytearray(path.read_bytes())
-    data[len(data) // 2] ^= 1
-    path.chmod(0o644)
-    path.write_bytes(data)
-    return path
-
-
-def test_a_damaged_blob_is_removed_so_that_it_can_come_again(copy: Imported) -> None:
+@pytest.mark.parametrize("harm", [rot, lambda store, ref: store.blob_path(ref).unlink()])
+def test_a_damaged_blob_is_named_and_removed_so_that_it_can_come_again(copy, harm) -> None:
     store, manifest = copy
     bad, good = manifest.experts[0][3], manifest.experts[0][4]
     data = store.blob_path(bad).read_bytes()
-    rot(store, bad)
+    harm(store, bad)
     with pytest.raises(BadChecksum, match=f"{bad.sha256} is missing or damaged"):
         store.verify([good, bad])
     assert (store.has(good), store.has(bad)) == (True, False)

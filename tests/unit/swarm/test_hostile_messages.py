@@ -16,13 +16,10 @@ from msgspec.structs import replace
 
 from coeld.errors import FrameError
 from coeld.ids import Lot, ModelHash, NodeId
-from coeld.sizing.facts import CoreShare, ModelDemand, Resources
-from coeld.sizing.lot_sets import lot_set, to_bytes
-from coeld.swarm.events import EngineStarted, MessageReceived, ResourcesSampled, Tick
-from coeld.swarm.node import Node, NodeConfig
+from coeld.sizing.facts import CoreShare
+from coeld.swarm.events import SwapRoutes, Tick
 from coeld.swarm.perception.flooding import MESSAGES_MAX
 from coeld.swarm.perception.members import MEMBERS_MAX
-from coeld.wire.layout import Block, Layout, Participant
 from coeld.wire.records import (
     COUNTER_MAX,
     CUT_US_MAX,
@@ -49,16 +46,8 @@ from coeld.wire.workload import (
     Rates,
     WorkloadSummary,
 )
-
-ME, PEER, THIRD = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)
-MODEL = ModelHash("5e" * 32)
-DEMAND = ModelDemand(MODEL, "m", 2, 4, 1000, 5000)
-CONFIG = NodeConfig(name="me", host="me.local", mqtt_port=1883)
-
-
-def bid_of(node: NodeId, **fields) -> bytes:
-    return Layout(4, (Participant(node, 1),), (Block(node, 0, 2, 0, 8),), ((),), **fields).data
-
+from lab.sizes import sized
+from tests.harness.lone_node import DEMAND, ME, MODEL, PEER, THIRD, Bench, bid_of, of, peer
 
 counters = st.one_of(
     st.integers(0, 5), st.integers(0, COUNTER_MAX), st.sampled_from([COUNTER_MAX - 1, COUNTER_MAX])
@@ -150,31 +139,16 @@ deltas = st.builds(
 messages = st.one_of(beats, asks, deltas)
 
 
-class Victim:
-    """A node with a model, and everything it says, checked."""
+class Victim(Bench):
+    """A node with a model."""
 
     def __init__(self) -> None:
-        self.node = Node(ME, 3, CONFIG, Random(7))
-        self.now = 5000.0
-        self.said = 0
-        self.feed(ResourcesSampled(Resources(20_000, 20_000, 5, 4000)))
-        self.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
+        super().__init__()
+        self.engine()
 
-    def feed(self, event: object) -> None:
-        for effect in self.node.step(event, self.now):  # type: ignore[arg-type]
-            if message := getattr(effect, "message", None):
-                self.said += 1
-                assert decode(encode(message)) == message
-
-    def hear(self, message: Message) -> None:
-        self.feed(MessageReceived(message.sender, message))
-
-    def pass_time(self, seconds: float) -> None:
-        end = self.now + seconds
-        while self.node.deadline <= end:
-            self.now = max(self.now, self.node.deadline)
-            self.feed(Tick())
-        self.now = end
+    @property
+    def said(self) -> int:
+        return sum(hasattr(effect, "message") for effect in self.effects)
 
     def name_of(self, node: NodeId) -> str:
         record = self.node.perception.membership.members[node].record
@@ -190,13 +164,13 @@ class Victim:
         assert len(perception.me.models[0].serving) <= 1
 
 
-@settings(max_examples=100, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=sized(40, 100), suppress_health_check=list(HealthCheck))
 @given(messages)
 def test_every_kind_of_message_survives_the_wire(message: Message) -> None:
     assert decode(encode(message)) == message
 
 
-@settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=sized(20, 40), suppress_health_check=list(HealthCheck))
 @given(st.lists(messages, max_size=12))
 def test_no_well_formed_message_harms_a_node(heard: list[Message]) -> None:
     victim = Victim()
@@ -207,15 +181,8 @@ def test_no_well_formed_message_harms_a_node(heard: list[Message]) -> None:
     victim.check()
 
 
-def peer(node: NodeId, seq: int, model: ModelRecord) -> DeviceRecord:
-    return DeviceRecord(
-        node, 1, seq, "peer", f"{node}.local", mqtt_port=1883, data_host="10.0.0.2", data_port=9000,
-        memory_budget_bytes=10**6, cpu_load_percent=5, kernel_mb_per_s=4000, models=(model,),
-    )  # fmt: skip
-
-
 def originals() -> list[bytes]:
-    record = peer(PEER, 5, ModelRecord(MODEL, bids=(bid_of(PEER),), serving=b"\x12"))
+    record = replace(peer(Lot(0, 1), Lot(1, 0), bids=(bid_of(PEER),)), seq=5)
     reported = (
         MemberEntry(THIRD, 1, 1, 9, Status.SUSPECT, PEER),
         MemberEntry(ME, 3, 1, 1, Status.DEAD),
@@ -246,10 +213,10 @@ def mutated(data: bytes, rng: Random) -> bytes:
     return data[:1] + msgspec.msgpack.encode(value)
 
 
-def test_twenty_thousand_mutations_are_refused_with_a_typed_error_or_harmless() -> None:
+def test_damaged_messages_are_refused_with_a_typed_error_or_harmless() -> None:
     rng, victim, sources = Random(5), Victim(), originals()
-    refused = 0
-    for _ in range(20_000):
+    count, refused = sized(5000, 20_000), 0
+    for _ in range(count):
         data = mutated(rng.choice(sources), rng)
         try:
             message = decode(data)
@@ -259,18 +226,15 @@ def test_twenty_thousand_mutations_are_refused_with_a_typed_error_or_harmless() 
         victim.now += 0.01
         victim.hear(message)
     victim.check()
-    assert 10_000 < refused < 19_800, "most are refused, and some get through to the node"
+    assert 0.5 < refused / count < 0.99, "most are refused, and some get through to the node"
     assert victim.node.status().incarnation >= 3
 
 
 # ---- well formed, and wrong ----------------------------------------------------------------
 
 
-def meet(
-    victim: Victim, *served: Lot, seq: int = 1, model: ModelHash = MODEL, **more: object
-) -> DeviceRecord:
-    record = peer(PEER, seq, ModelRecord(model, serving=to_bytes(lot_set(served, 4))))
-    record = replace(record, **more)  # type: ignore[arg-type]
+def meet(victim: Victim, *served: Lot, model: ModelHash = MODEL, **more: object) -> DeviceRecord:
+    record = replace(peer(*served, hash=model), **more)
     victim.hear(Delta("coeld", PEER, 1, (record,)))
     return record
 
@@ -324,6 +288,15 @@ def test_lots_that_do_not_exist_are_not_shown() -> None:
     victim.pass_time(3)
     victim.check()
     assert victim.node.status().owners[PEER] == [[0, 0, 1]]
+
+
+def test_a_bid_that_exceeds_an_offer_is_ignored_however_cheap() -> None:
+    victim = Victim()
+    bidder = peer(bids=(bid_of(PEER, generation=9, price_ns=1),))
+    victim.meet(replace(bidder, memory_budget_bytes=DEMAND.trunk_bytes + DEMAND.lot_bytes))
+    victim.pass_time(1)
+    assert victim.node.status().counters["ignored_bids"] == 1
+    assert all(swap.table.layout is None for swap in of(SwapRoutes, victim.effects))
 
 
 def test_a_device_with_an_unknown_model_takes_no_part_in_the_auction() -> None:

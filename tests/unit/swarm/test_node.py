@@ -2,15 +2,12 @@
 
 import json
 from dataclasses import replace
-from random import Random
-from typing import TypeVar
 
 from msgspec import to_builtins
 from msgspec.structs import replace as changed
 
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.sizing.facts import ModelDemand, Resources
-from coeld.sizing.lot_sets import lot_set, to_bytes
+from coeld.ids import Lot, NodeId
+from coeld.sizing.facts import Resources
 from coeld.swarm.events import (
     CallFailed,
     Connect,
@@ -18,7 +15,6 @@ from coeld.swarm.events import (
     Effect,
     EngineStarted,
     EngineStopped,
-    Event,
     LoadFailed,
     LoadLots,
     LotsLoaded,
@@ -32,83 +28,15 @@ from coeld.swarm.events import (
     SwapRoutes,
     Tick,
 )
-from coeld.swarm.node import Node, NodeConfig
 from coeld.wire.records import (
     Beat,
     Delta,
-    DeviceRecord,
     MemberEntry,
-    Message,
-    ModelRecord,
     Status,
     SyncRequest,
     encode,
 )
-
-T = TypeVar("T")
-ME, PEER, THIRD = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)
-MODEL = ModelHash("5e" * 32)
-DEMAND = ModelDemand(MODEL, "m", 2, 4, 1000, 5000)
-CONFIG = NodeConfig(name="me", host="me.local", mqtt_port=1883)
-BIG = Resources(20_000, 20_000, 5, 4000)
-
-
-class Bench:
-    """A node with a clock; collects its effects."""
-
-    def __init__(self, config: NodeConfig = CONFIG, start: float = 5000.0) -> None:
-        self.node = Node(ME, 3, config, Random(7))
-        self.now = start
-        self.effects: list[Effect] = []
-
-    def feed(self, *events: Event) -> list[Effect]:
-        out = [effect for event in events for effect in self.node.step(event, self.now)]
-        self.effects += out
-        return out
-
-    def hear(self, message: Message) -> list[Effect]:
-        return self.feed(MessageReceived(message.sender, message))
-
-    def pass_time(self, seconds: float) -> list[Effect]:
-        out = []
-        end = self.now + seconds
-        while self.node.deadline <= end:
-            self.now = max(self.now, self.node.deadline)
-            out += self.feed(Tick())
-        self.now = end
-        return out
-
-    def engine(self) -> None:
-        self.feed(ResourcesSampled(BIG), EngineStarted(DEMAND, "10.0.0.1", 9000))
-
-    def loaded(self) -> None:
-        """Run until everything that was asked for is loaded."""
-        self.engine()
-        loads = [e for e in self.pass_time(1.0) if isinstance(e, LoadLots)]
-        for load in loads:
-            self.feed(LotsLoaded(load.lots))
-
-    def meet(self, record: DeviceRecord) -> list[Effect]:
-        return self.hear(Delta("coeld", record.origin, record.incarnation, (record,)))
-
-    def beat(
-        self, node: NodeId, heartbeat: int, *news: MemberEntry, view: str = ""
-    ) -> list[Effect]:
-        """A heartbeat of a device that knows the same as this node, or has another view."""
-        view = view or self.node.perception.view
-        return self.hear(Beat("coeld", node, 1, 1, heartbeat, view, news))
-
-
-def of(kind: type[T], effects: list[Effect]) -> list[T]:
-    return [effect for effect in effects if isinstance(effect, kind)]
-
-
-def peer(*serving: Lot, node: NodeId = PEER) -> DeviceRecord:
-    model = ModelRecord(MODEL, serving=to_bytes(lot_set(serving, 4)), claimed=len(serving))
-    return DeviceRecord(
-        node, 1, 1, "peer", f"{node}.local", mqtt_port=1883, data_host="10.0.0.2", data_port=9000,
-        memory_budget_bytes=10**6, cpu_load_percent=5, kernel_mb_per_s=4000, models=(model,),
-    )  # fmt: skip
+from tests.harness.lone_node import BIG, DEMAND, ME, PEER, THIRD, Bench, bid_of, of, peer
 
 
 def test_one_device_with_enough_memory_loads_everything_and_routes_to_itself() -> None:
@@ -229,11 +157,12 @@ def test_whoever_heard_a_later_heartbeat_speaks_for_the_accused() -> None:
     assert len(of(Publish, bench.pass_time(0.2))) <= 1, "once per heartbeat"
 
 
-def test_news_of_an_earlier_life_raises_the_incarnation_above_it() -> None:
+def test_news_of_an_earlier_life_raises_the_incarnation_and_is_not_taken_for_a_twin() -> None:
     bench = Bench()
     bench.pass_time(1.0)
     bench.beat(PEER, 1, MemberEntry(ME, 8, 100, 5000, Status.ALIVE))
     assert bench.node.status().incarnation == 9
+    assert bench.node.status().counters["twin"] == 0
 
 
 def test_two_devices_with_one_identity_are_reported_and_do_not_race() -> None:
@@ -453,3 +382,17 @@ def test_messages_that_were_only_heard_are_decided_on_by_the_next_step() -> None
         bench.node.receive(MessageReceived(node, message), bench.now)
     [swap] = of(SwapRoutes, bench.beat(PEER, 1))
     assert {*swap.table.addresses} == {ME, PEER, THIRD}
+
+
+def test_a_winner_that_is_about_to_be_replaced_reaches_the_engine_only_if_it_can_answer() -> None:
+    bench = Bench()
+    bench.engine()
+    bench.meet(peer())
+    bench.pass_time(1.0)
+    table = of(SwapRoutes, bench.effects)[-1].table
+    assert (table.layout, {*table.addresses}) == (None, {ME, PEER}), "it is to measure its links"
+    bids = (bid_of(THIRD, generation=1),)
+    assert not of(SwapRoutes, bench.meet(peer(node=THIRD, bids=bids)) + bench.pass_time(0.5))
+    bench.meet(changed(peer(*DEMAND.lots(), node=THIRD, bids=bids), seq=2))
+    bench.pass_time(0.5)
+    assert of(SwapRoutes, bench.effects)[-1].table.layout.holders == {THIRD}

@@ -1,4 +1,4 @@
-"""Which request gives way when the KV cache is full."""
+"""Which request gives way when the KV cache is full, and whose pages are kept copied."""
 
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.wire.fair_queue import Ticket
@@ -17,3 +17,13 @@ def test_the_newest_request_is_preempted_so_that_all_end_in_their_order(device) 
         scheduler.turn()
     assert scheduler.preemptions > 0
     assert all(each.listener.tokens == alone.answer(PAGE_TOKENS, each.prompt) for each in requests)
+
+
+def test_a_private_request_withdraws_only_its_own_tokens_from_the_copier(device) -> None:
+    asked = device(A)
+    chat = asked.ask(2, cache_prompt=True)
+    asked.submit(2).cancelled.set()
+    asked.finish()
+    assert asked.scheduler.latest == (chat.keys, chat.computed)
+    asked.ask(2)
+    assert asked.scheduler.latest == ([], 0)

@@ -79,3 +79,14 @@ def test_the_largest_logits_that_a_sampler_asks_for_give_the_same_tokens_as_all(
         assert few.choose(sent) == every.choose(logits), f"{seed=}"
     lowers = sampling.repetition_penalty >= 1 and sampling.frequency_penalty >= 0
     assert bool(few.top) == (lowers and 3 not in sampling.logit_bias)
+
+
+@pytest.mark.parametrize("temperature", [0, 0.9])
+def test_a_sampler_that_replays_an_answer_continues_it_as_its_author_would(temperature) -> None:
+    sampling = Sampling(temperature, seed=1, frequency_penalty=0.5)
+    rows = np.random.default_rng(0).normal(size=(40, 12)).astype(np.float32)
+    author, successor = Sampler(sampling), Sampler(sampling)
+    answer = [*map(author.choose, rows)]
+    for token in answer[:20]:
+        successor.replay(token, 12)
+    assert [*map(successor.choose, rows[20:])] == answer[20:]

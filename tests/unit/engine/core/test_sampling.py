@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from coeld.engine.core.sampler import Sampler, Sampling, choose
+from lab.sizes import sized
 from tests.harness.seeds import seeds
 
 
@@ -19,14 +20,14 @@ def test_greedy_takes_the_likeliest_and_the_lowest_id_among_equals() -> None:
     assert choose(logits, Sampling(), np.random.default_rng()) == 1
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(5, 20)))
 def test_top_k_draws_from_the_k_likeliest_only(seed: int) -> None:
     logits = np.random.default_rng(seed).standard_normal(50).astype(np.float32)
     allowed = set(np.argsort(-logits)[:5].tolist())
     assert draws(logits, Sampling(1.5, top_k=5, seed=seed), 300) <= allowed
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(5, 20)))
 def test_top_p_keeps_the_smallest_set_that_reaches_p(seed: int) -> None:
     logits = (np.random.default_rng(seed).standard_normal(30) * 3).astype(np.float32)
     p = np.exp(logits.astype(np.float64))
@@ -70,19 +71,7 @@ def test_draws_follow_the_softmax_at_the_given_temperature() -> None:
     assert np.abs(counts / 20_000 - expected).max() < 0.015
 
 
-def test_the_same_seed_gives_the_same_draws() -> None:
-    logits = np.zeros(1000, np.float32)
-    runs = []
-    for _ in range(2):
-        sampling = Sampling(1.0, seed=42)
-        generator = sampling.generator()
-        runs.append([choose(logits, sampling, generator) for _ in range(20)])
-    assert runs[0] == runs[1]
-    other = Sampling(1.0, seed=43)
-    assert runs[0] != [choose(logits, other, other.generator()) for _ in range(20)]
-
-
-@pytest.mark.parametrize("seed", [-1, -(1 << 63), (1 << 63) - 1])
+@pytest.mark.parametrize("seed", [42, -1, -(1 << 63), (1 << 63) - 1])
 def test_any_64_bit_seed_gives_draws_of_its_own(seed: int) -> None:
     logits = np.zeros(1000, np.float32)
     runs = []

@@ -17,6 +17,7 @@ from coeld.swarm.deployment.price import Pricing, times
 from coeld.wire.layout import Standing, alone, decode_layout, shares, stages
 from coeld.wire.workload import WorkloadSummary
 from lab.simulation.fleets import WIFI, granite, qwen
+from lab.sizes import sized
 
 
 def random_fleet(rng: Random) -> Fleet:
@@ -40,7 +41,7 @@ def random_fleet(rng: Random) -> Fleet:
     return Fleet(demand, devices, links, pipelines=rng.random() < 0.8)
 
 
-@pytest.mark.parametrize("seed", range(150))
+@pytest.mark.parametrize("seed", range(sized(50, 150)))
 def test_a_plan_exists_if_memory_suffices_and_fits_and_has_standbys(seed: int) -> None:
     fleet = random_fleet(rng := Random(seed))
     demand, rooms = fleet.demand, {node: d.memory_bytes for node, d in fleet.devices.items()}
@@ -151,3 +152,13 @@ def test_requests_are_priced_at_their_best_spread_over_route_and_replicas(seed: 
     best = min(max(times(model, routes[n], n, count) for n, count in s.items()) for s in spreads)
     pricing = Pricing(model)
     assert pricing.slowest(routes[holder][0], replicas) == best, f"{seed=}"
+
+
+def test_a_pipeline_for_one_chat_fills_the_faster_device_first() -> None:
+    demand, slow, fast = granite(), "a" * 16, "b" * 16
+    lots = 22 * demand.experts
+    speeds = {slow: 4000, fast: 8000}
+    devices = {node: FleetDevice(lots * demand.lot_bytes, speed) for node, speed in speeds.items()}
+    links = dict.fromkeys(permutations(devices), WIFI)
+    layout = plan(Fleet(demand, devices, links, workload=WorkloadSummary(50, 500)), None)
+    assert shares(layout.primary, demand.experts)[fast].bit_count() == lots

@@ -18,13 +18,14 @@ from starlette.applications import Starlette
 from coeld.agent.api.answering import Answering
 from coeld.agent.api.failures import failure
 from coeld.agent.api.openai.answer import Completions
-from coeld.agent.api.server import body_budget, sockets
+from coeld.agent.api.server import body_budget
 from coeld.agent.api.server.body_budget import Budget
 from coeld.errors import CoeldError, Overloaded
 from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Installed, Release
 from coeld.wire.requests import Admitted, AnswerEvent
 from lab.waiting import until_async
+from tests.harness.api_server import served
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -101,14 +102,9 @@ async def serving(monkeypatch: pytest.MonkeyPatch, budget: Budget) -> AsyncItera
     monkeypatch.setattr(body_budget, "budget", lambda: budget)
     route = Answering(Models(), Models()).at("/", partial(Completions, "chat"))
     app = Starlette(routes=[route], exception_handlers={CoeldError: lambda _, exc: failure(exc)})
-    listener = sockets.open_tcp(0)
-    url = f"http://127.0.0.1:{listener.getsockname()[1]}/"
-    server = asyncio.create_task(sockets.serve(app, [listener]))
-    async with httpx.AsyncClient(timeout=20, verify=False) as client:
+    async with served(app) as (host, port), httpx.AsyncClient(timeout=None, verify=False) as client:
+        url = f"http://{host}:{port}/"
         yield lambda body: client.send(client.build_request("POST", url, content=body), stream=True)
-    server.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await server
 
 
 def chat(*image_bytes: int) -> bytes:

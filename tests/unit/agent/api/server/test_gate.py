@@ -113,3 +113,8 @@ def test_once_there_are_keys_a_program_may_list_the_models_without_one(app) -> N
     for headers in ({"host": "other.example"}, {"origin": FOREIGN}):
         assert app.ask(REMOTE, "/api/tags", **headers).status_code == 401
     assert app.ask(LOCAL, "/api/tags").json() == {}
+
+
+def test_of_two_keys_the_one_with_more_rights_counts(app) -> None:
+    bearer, manager = f"Bearer {app.add_key()}", app.add_key(KeyRight.MANAGE_MODELS)
+    assert RESTRICTED not in app.ask(REMOTE, authorization=bearer, x_api_key=manager).json()

@@ -11,6 +11,7 @@ import pytest
 import uvloop
 
 from coeld.agent.api.server import half_close, sockets
+from tests.harness.api_server import served
 
 REQUEST = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nhi"
 everywhere = pytest.mark.parametrize("family", ["unix", "tcp"])
@@ -44,16 +45,10 @@ async def connected(app: App, family: str, folder: Path) -> AsyncIterator[tuple]
     listener = sockets.open_unix(folder / "s") if family == "unix" else sockets.open_tcp(0)
     client = socket.socket(listener.family)
     client.connect(listener.getsockname())
-    server = asyncio.create_task(sockets.serve(app, [listener]))
-    reader, writer = await asyncio.open_connection(sock=client)
-    try:
-        async with asyncio.timeout(20):
+    async with served(app, listener):
+        reader, writer = await asyncio.open_connection(sock=client)
+        with contextlib.closing(writer):
             yield reader, writer
-    finally:
-        writer.close()
-        server.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await server
 
 
 @pytest.fixture

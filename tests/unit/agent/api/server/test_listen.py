@@ -18,6 +18,7 @@ from coeld.agent.api.server import sockets
 from coeld.agent.api.server.sockets import Caller, caller_of, open_tcp, open_tcp_sockets, open_unix
 from coeld.errors import StartError
 from lab.daemons.driver import free_ports
+from tests.harness.api_server import served
 
 
 def test_the_socket_is_for_user_and_group_only(tmp_path: Path) -> None:
@@ -81,15 +82,10 @@ def test_a_client_that_stops_reading_is_left(monkeypatch: pytest.MonkeyPatch) ->
         await StreamingResponse(endless())(scope, receive, send)
 
     async def main() -> None:
-        listener = open_tcp(0)
-        server = asyncio.create_task(sockets.serve(app, [listener]))
-        with socket.create_connection(listener.getsockname()) as client:
-            client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-            async with asyncio.timeout(20):
+        async with served(app) as address:
+            with socket.create_connection(address) as client:
+                client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
                 await left.wait()
-        server.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await server
 
     asyncio.run(main())
 
@@ -168,17 +164,12 @@ def test_a_client_that_vanishes_is_left(monkeypatch: pytest.MonkeyPatch, streame
         left.set()
 
     async def main() -> None:
-        listener = open_tcp(0)
-        server = asyncio.create_task(sockets.serve(app, [listener]))
-        with socket.create_connection(listener.getsockname()) as client:
-            client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-            async with asyncio.timeout(20):
+        async with served(app) as address:
+            with socket.create_connection(address) as client:
+                client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
                 await asked.wait()
                 pull_cable(client)
                 vanished.set()
                 await left.wait()
-        server.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await server
 
     uvloop.run(main())
