@@ -73,6 +73,10 @@ CORE = (
     "summary",
 )
 PURE = (*CORE, *STAGES, "sim")
+PURE_IN_ENGINE = ("coeld.engine.core.route_switch", "coeld.engine.model.limits")
+WITH_GIVEN_CLOCK = ("engine/core", "engine/model/kv_cache", "engine/parallel/kv_copies")
+MEASURING = ("coeld.engine.core.ngram_prefetch",)
+"""It times the reads of a real disk."""
 IMPURE_MODULES = {
     "asyncio", "concurrent", "ctypes", "datetime", "glob", "http", "io", "logging",
     "multiprocessing", "os", "pathlib", "platform", "psutil", "secrets", "select", "selectors",
@@ -131,6 +135,10 @@ def part_of(module: str) -> str:
     return "" if top != "coeld" else names[names[0] in GROUPS]
 
 
+def is_pure(module: str) -> bool:
+    return part_of(module) in PURE or module.startswith(PURE_IN_ENGINE)
+
+
 @cache
 def nodes(path: Path) -> list[ast.AST]:
     """All nodes of a file; the first is the module."""
@@ -172,7 +180,7 @@ def complaints(found: list[str]) -> None:
 def test_decisions_are_pure_no_io_no_clock_no_global_randomness() -> None:
     found = []
     for path in sources():
-        if part(path) not in PURE:
+        if not is_pure(module_of(path)):
             continue
         for module, line in imports(path):
             if module.split(".")[0] in IMPURE_MODULES:
@@ -195,12 +203,22 @@ def test_decisions_are_pure_no_io_no_clock_no_global_randomness() -> None:
 def test_pure_code_imports_only_pure_code_of_this_project() -> None:
     found = []
     for path in sources():
-        if part(path) not in PURE:
+        if not is_pure(module_of(path)):
             continue
         for module, line in imports(path):
-            if part_of(module) and part_of(module) not in PURE:
+            if part_of(module) and not is_pure(module):
                 found.append(f"{path}:{line}: {part(path)} imports {module}")
     complaints(found)
+
+
+def test_the_engine_decides_by_the_clock_that_it_is_given() -> None:
+    complaints([
+        f"{path}:{call.lineno}: {name}(); use the clock of the route board or of the KV cache"
+        for folder in WITH_GIVEN_CLOCK
+        for path in files_in(f"coeld/{folder}")
+        for name, call in calls(path)
+        if re.search("monotonic|perf_counter|sleep", name) and module_of(path) not in MEASURING
+    ])  # fmt: skip
 
 
 def test_nothing_imports_in_a_circle() -> None:

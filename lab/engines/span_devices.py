@@ -1,13 +1,15 @@
 """Engines without their processes, on a tiny model and real sockets, driven from one thread."""
 
-import threading
-import time
 from collections import Counter
+from collections.abc import Sequence
 from random import Random
+from typing import ClassVar
+from weakref import WeakSet
 
 from msgspec.structs import replace
 
 from coeld.engine.core.request import Request
+from coeld.engine.parallel.transport.board import RouteBoard
 from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.transport.connection import Introduction
 from coeld.engine.parallel.transport.server import PeerServer
@@ -16,7 +18,9 @@ from coeld.engine.serving.open_model import OpenModel
 from coeld.ids import Lot, NodeId
 from coeld.wire.routes import RouteTable
 from lab import SWARM
+from lab.engines.clocks import ManualClock, pace
 from lab.engines.layouts import Span, layout_of
+from lab.waiting import until
 
 A, B, C, D = (NodeId(letter * 16) for letter in "abcd")
 LAYERS, EXPERTS = 3, 8
@@ -34,14 +38,24 @@ DEADLINE_S = 60
 
 
 class Device:
-    """An engine without its process."""
+    """An engine without its process, in virtual time: passes take as long as on small boards, and
+    background work takes no time. Only the call deadline is real."""
+
+    running: ClassVar[WeakSet["Device"]] = WeakSet()
 
     def __init__(
-        self, manifest, store, node: NodeId, lots=LOTS, call_deadline_s: float = 5.0, **options
+        self,
+        manifest,
+        store,
+        node: NodeId,
+        lots=LOTS,
+        call_deadline_s: float = DEADLINE_S,
+        **options,
     ) -> None:
+        options.setdefault("clock", ManualClock())
         self.node, self.failed = node, []
         introduction = Introduction(SWARM, manifest.hash, node)
-        self.peers = Peers(introduction, call_deadline_s)
+        self.peers = Peers(introduction, call_deadline_s, board=RouteBoard(ManualClock()))
         self.pongs, answered = Counter(), self.peers.health.ping_answered
         self.peers.health.ping_answered = lambda *hops: (self.pongs.update(hops), answered(*hops))
         self.model = OpenModel(
@@ -52,6 +66,8 @@ class Device:
         self.scheduler = self.model.scheduler
         self.server = PeerServer("127.0.0.1", 0)
         self.server.serve(introduction, manifest.shape.residual_width, self.model.welcome)
+        pace(self.model, self.model.board.clock)
+        self.running.add(self)
 
     def follow(self, routes: RouteTable) -> None:
         self.model.follow(replace(routes, budget_bytes=self.model.offloader.budget_bytes))
@@ -82,6 +98,7 @@ class Device:
         return {node: stats.calls for node, stats in self.peers.stats.items() if stats.calls}
 
     def close(self) -> None:
+        self.running.discard(self)
         self.scheduler._go_idle()
         self.scheduler.rest(0.0)
         self.model.copier.close()
@@ -126,19 +143,19 @@ def random_tokens(rng: Random, count: int) -> list[int]:
     return [rng.randrange(3, 200) for _ in range(count)]
 
 
-def becomes(condition) -> bool:
-    """Other devices' threads act on a closed connection a moment later."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not (met := condition()) and time.monotonic() < deadline:
-        threading.Event().wait(0.002)
-    return met
+def drain(*devices: Device) -> None:
+    """Wait until these devices have released all ended sequences, sent the copies that they can,
+    and finished writing and deleting on their disks."""
+    until(lambda: not _backlog(devices), lambda: _backlog(devices), poll_s=0.01)
 
 
-def released(*devices: Device) -> bool:
-    """Whether no page is pinned any more."""
-    return becomes(lambda: not any(each.model.kv.pinned_bytes() for each in devices))
-
-
-def copied(*devices: Device) -> bool:
-    """Whether all have sent the copies that they can."""
-    return becomes(lambda: not any(each.model.copier.busy for each in devices))
+def _backlog(devices: Sequence[Device]) -> list[str]:
+    """Each kind of work can start only later kinds, so this order misses none."""
+    active = {request.sequence for each in Device.running for request in each.scheduler.active}
+    kinds = {
+        "releases": lambda model: {each.number for each in model.kv.tables} - active,
+        "copies": lambda model: model.copier.busy,
+        "spills": lambda model: model.kv.copies.spill and model.kv.copies.spill._is_running,
+        "writes": lambda model: model.kv.disk and model.kv.disk._writing,
+    }
+    return [f"{kind} of {d.node}" for kind, has in kinds.items() for d in devices if has(d.model)]

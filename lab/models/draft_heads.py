@@ -3,6 +3,7 @@ is right at a set rate."""
 
 import json
 import re
+import time
 from collections.abc import Callable, Sequence
 from itertools import count
 from pathlib import Path
@@ -15,6 +16,7 @@ from coeld.engine.core.drafter import Drafter
 from coeld.engine.core.request import Request
 from coeld.engine.core.sampler import Likely
 from coeld.engine.model.draft_head import DraftHeadShare
+from coeld.engine.model.limits import Clock
 from lab.models.tiny_checkpoints import write_shards, write_tokenizer
 from lab.models.tiny_configs import HIDDEN
 from lab.models.tiny_hybrids import HYBRIDS, stored, tensors_of, text_of
@@ -65,8 +67,8 @@ def write_predictable(folder: Path, name: str, mismatch_gain: float, experts: in
 class Rigged(Drafter):
     """Runs the real head, but replaces its tokens by those of a known text, or by wrong ones."""
 
-    def __init__(self, share: DraftHeadShare, rate: float) -> None:
-        super().__init__(share)
+    def __init__(self, share: DraftHeadShare, rate: float, clock: Clock = time.monotonic) -> None:
+        super().__init__(share, clock)
         self._rate, self._rng = rate, Random(0)
         self._text: Sequence[int] = ()
         self._wrong: set[int] = set()

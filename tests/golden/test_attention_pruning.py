@@ -6,7 +6,7 @@ import pytest
 
 from coeld.engine.model.batch import Pruning, RowCount
 from coeld.store.store import Store
-from lab.engines.span_devices import CHAIN, A, B, C, D, Device, copied, gathered, routed
+from lab.engines.span_devices import CHAIN, A, B, C, D, Device, drain, gathered, routed
 from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import write_folder
 from tests.harness.attention_pruning import PROMPT, PRUNING, scored
@@ -46,7 +46,7 @@ def test_logits_and_counts_are_those_of_one_device(devices, layout) -> None:
 def test_an_answer_outlasts_a_device(devices, layout) -> None:
     alone, (asked, lost, _) = devices[0], LAYOUTS[layout](devices[1:])
     request = asked.until(asked.submit(8, PROMPT, pruning=PRUNING), 3)
-    assert copied(*devices[1:])
+    drain(*devices[1:])
     lost.close()
     asked.finish()
     assert lost.node in asked.failed

@@ -150,7 +150,7 @@ def assign(devices: list[Device], **changes) -> Device:
 
 def rigged(devices: list[Device], text: list[int], rate: float) -> Device:
     asked = assign(devices)
-    asked.scheduler.drafter = Rigged(asked.model.draft_head, rate)
+    asked.scheduler.drafter = Rigged(asked.model.draft_head, rate, asked.model.board.clock)
     asked.scheduler.drafter.follow(text, range(len(PROMPT), len(text)))
     return asked
 

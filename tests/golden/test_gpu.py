@@ -27,11 +27,12 @@ from coeld.importing.importer import Precision
 from coeld.store import slices
 from coeld.store.store import Store
 from lab.engines.layouts import Span
-from lab.engines.span_devices import PROMPT, A, B, Device, becomes, gathered, routed
+from lab.engines.span_devices import PROMPT, A, B, Device, gathered, routed
 from lab.models.importing import import_file
 from lab.models.quantized import write_granite
 from lab.models.tiny_checkpoints import FAMILIES, write_folder
 from lab.models.tiny_hybrids import HYBRIDS, write_hybrid
+from lab.waiting import WAIT_S, until
 from tests.conftest import GRANITE
 from tests.harness import swiftshader
 
@@ -136,7 +137,7 @@ def test_the_cpu_finishes_an_answer_whose_gpu_is_lost_and_the_gpu_returns(gpu, c
     assert passes(gpu.ask(2)) == (0, 0)
     assert passes(gpu.ask(2, cache_prompt=True)) == (1, 0)  # the GPU has computed its prefix
     device._retry_s = 0.0
-    assert becomes(lambda: device.maintain() or device.status.state == "active")
+    until(lambda: device.maintain() or device.status.state == "active")
     assert passes(gpu.ask(1, PROMPT[:1])) == (1, 0)
 
 
@@ -144,7 +145,7 @@ def test_auto_declines_a_slow_adapter_and_keeps_the_bits_of_the_cpu(moe, cpu) ->
     model, children = opened(*moe), psutil.Process().children()
     model.use_gpu("auto")
     assert (model.gpu.status.state, model.gpu.status.provider) == ("declined", "WebGPU")
-    assert becomes(lambda: {*psutil.Process().children()} <= {*children})
+    until(lambda: {*psutil.Process().children()} <= {*children})
     assert np.array_equal(logits(model), logits(cpu.model))
 
 
@@ -193,7 +194,7 @@ def test_the_cpu_goes_on_when_the_gpu_is_full_or_hangs(tmp_path, fault) -> None:
             resource.prlimit(client.process.pid, resource.RLIMIT_AS, (limit, limit))
         assert error(logits(model, 8), expected) < ROUNDING
         assert model.gpu.status.state == "failed"
-        assert becomes(lambda: client.process.poll() is not None)
+        until(lambda: client.process.poll() is not None)
 
 
 @pytest.mark.slow
@@ -207,8 +208,8 @@ def test_weights_leave_shared_memory_when_it_is_short_and_are_then_streamed(moe,
         short = replace(read_memory(), available_bytes=1 << 28)
         with patch.object(accelerator, "read_memory", lambda: short):
             model.gpu.maintain()
-            assert becomes(lambda: worker.poll() is not None)
-            assert becomes(lambda: model.gpu.maintain() or model.gpu.status.state == "active")
+            until(lambda: worker.poll() is not None)
+            until(lambda: model.gpu.maintain() or model.gpu.status.state == "active")
         assert 0 < error(logits(model, 2), logits(cpu.model, 2)) < ROUNDING
         assert (model.gpu.status.resident_bytes, model.gpu.status.failures) == (0, 0)
 
@@ -217,7 +218,7 @@ def test_a_worker_ends_with_its_engine() -> None:
     with closing(Client(WEBGPU)) as client:
         client.receive()
         client._socket.close()
-        assert client.process.wait(10) == 0
+        assert client.process.wait(WAIT_S) == 0
 
 
 def assert_like_the_cpu(model: OpenModel) -> None:

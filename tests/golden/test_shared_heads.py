@@ -10,7 +10,7 @@ from coeld.importing.importer import Precision
 from coeld.sizing.context import cache_share
 from coeld.store.store import Store
 from coeld.wire.layout import shares
-from lab.engines.span_devices import A, B, C, D, Device, copied, gathered
+from lab.engines.span_devices import A, B, C, D, Device, drain, gathered
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import HYBRIDS, golden_tokens, tensors_of, write_hybrid
 from tests.harness.attention_pruning import scored
@@ -77,7 +77,7 @@ def test_each_rank_keeps_one_head_as_planned(devices, ranks) -> None:
 def test_an_answer_outlasts_either_holder_of_a_head(devices, lost) -> None:
     (alone,), group = devices([A]), gathered(devices([A, B, C, D]))
     request = group[0].until(group[0].submit(8, TOKENS[:150]), 3)
-    assert copied(*group)
+    drain(*group)
     group[lost].close()
     group[0].finish()
     assert group[lost].node in group[0].failed

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from coeld.engine.serving.bench.measure import logits_of
 from coeld.store.store import Store
 from lab.engines.layouts import Span
-from lab.engines.span_devices import CHAIN, A, B, C, D, Device, copied, gathered, routed
+from lab.engines.span_devices import CHAIN, A, B, C, D, Device, drain, gathered, routed
 from lab.models.hybrid_gguf import GOLDEN
 from lab.models.tiny_hybrids import ROWS, golden_tokens, write_hybrid
 from lab.models.tiny_vision import write_seeing
@@ -95,7 +95,7 @@ def test_images_give_the_same_logits_after_a_failure(stores, device, way) -> Non
         prompt = prompt_of(each.model)
         request = each.submit(12, prompt.tokens, images=prompt.images, sampler=Recording())
         requests.append(each.until(request, 6))
-    assert copied(*devices)
+    drain(*devices)
     lost.server.close()
     alone.finish()
     asked.finish()

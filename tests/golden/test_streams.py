@@ -12,7 +12,7 @@ from coeld.engine.parallel.micro_batches import halves
 from coeld.engine.serving.bench.measure import TokenCollector, finish, logits_of
 from coeld.store.store import Store
 from lab.engines.layouts import Span
-from lab.engines.span_devices import HIGH, LOTS, LOW, A, B, C, D, Device, copied, gathered, routed
+from lab.engines.span_devices import HIGH, LOTS, LOW, A, B, C, D, Device, drain, gathered, routed
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import golden_tokens, write_hybrid
 from tests.harness.logits import Recording, log_softmax
@@ -71,7 +71,7 @@ def test_a_rank_that_joins_gets_what_the_convolution_needs_without_a_prefill(dev
     devices = [device(A, LOW), device(B, HIGH), device(C, HIGH)]
     leader, lost, _spare = routed(devices, [Span((A, B), 0, 3)])
     request = leader.until(leader.submit(12, TOKENS[:125], sampler=Recording()), 6)
-    assert copied(*devices)
+    drain(*devices)
     lost.close()
     leader.finish()
     assert {*leader.calls()} == {B, C}

@@ -21,6 +21,7 @@ from coeld.importing.sources.catalogue import lookup
 from coeld.sizing.facts import CHUNK_TOKENS
 from lab import SWARM
 from lab.engines.layouts import Span, layout_of
+from lab.waiting import WAIT_S
 from tests.conftest import REAL_MODEL
 from tests.harness.engine import swarm_of, swarm_with_table
 from tests.harness.logits import log_softmax
@@ -183,7 +184,7 @@ def decoder_of(real_store):
     def opened(shares: dict[NodeId, list[Lot]]) -> OpenModel:
         others = {node: lots for node, lots in shares.items() if node != ME}
         table, started = swarm_with_table(real_store.root, manifest, others)
-        pool = Peers(Introduction(SWARM, manifest.hash, ME), 5.0)
+        pool = Peers(Introduction(SWARM, manifest.hash, ME), WAIT_S)
         opened_here.extend(started.values())
         model = OpenModel(manifest, real_store, peers=pool)
         opened_here.insert(0, model)

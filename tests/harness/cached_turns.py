@@ -6,18 +6,8 @@ import pytest
 
 from coeld.engine.core.request import Request
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
-from lab.engines.span_devices import (
-    A,
-    B,
-    C,
-    becomes,
-    copied,
-    gathered,
-    random_route,
-    random_tokens,
-    released,
-    routed,
-)
+from lab.engines.span_devices import A, B, C, drain, gathered, random_route, random_tokens, routed
+from lab.waiting import until
 from tests.harness.kv_pages import all_counted
 from tests.harness.logits import Recording
 
@@ -32,10 +22,6 @@ def turn(asked, prompt, tokens: int = 6):
     return request
 
 
-def rested(*devices) -> bool:
-    return released(*devices) and copied(*devices)
-
-
 def resumes_at(asked, request: Request, lost) -> int:
     """Lose a device, and return the start of the page in which the request resumed."""
     before = request.stats.computed_tokens
@@ -47,12 +33,8 @@ def resumes_at(asked, request: Request, lost) -> int:
 
 def coverage(asked):
     asked.model.maintain(0)
-    assert copied(asked)
+    drain(asked)
     return asked.model.copier.coverage
-
-
-def finishes(asked) -> bool:
-    return becomes(lambda: asked.scheduler.turn() or not asked.scheduler.active)
 
 
 def check_rejected_drafts(swarm, exact, prompt: list[int]) -> None:
@@ -64,7 +46,7 @@ def check_rejected_drafts(swarm, exact, prompt: list[int]) -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("coeld.engine.core.request.Request.draft", draft)
-        assert released(*swarm)
+        drain(*swarm)
         swarm[0].model.kv.flush()  # the others follow its epoch
         request = turn(swarm[0], prompt, 90)
     assert 0 < request.stats.accepted_tokens < request.stats.drafted_tokens
@@ -100,5 +82,10 @@ def check_random_moves_and_evictions(device, exact, system: list[int], seed: int
         asked.finish()
         assert all(map(exact, requests)), f"{seed=} {step=}"
         said = [request.tokens for request in requests]
-    assert released(*devices)
+    drain(*devices)
     assert all(all_counted(each.model.kv) for each in devices)
+
+
+def finishes(asked) -> bool:
+    """Unlike Device.finish, it fails if a fetch holds a request back for ever."""
+    return until(lambda: asked.scheduler.turn() or not asked.scheduler.active, poll_s=0.002)

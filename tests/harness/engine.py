@@ -6,7 +6,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
@@ -21,6 +20,7 @@ from coeld.wire.routes import RouteTable
 from lab import SWARM
 from lab.daemons import driver
 from lab.engines.layouts import Span, layout_of
+from lab.waiting import WAIT_S, until
 
 NODE = "a" * 16
 
@@ -54,12 +54,13 @@ class Engine:
             usual = {
                 "store_dir": store, "node": node, "swarm": SWARM, "host": "127.0.0.1", "port": port,
                 "threads": 1, "context_tokens": context, "requests_max": 2, "patience_s": 0.5,
-                "call_deadline_ms": 500, "image_pixels_max": 1 << 22, "calibration": calibration(),
+                "call_deadline_ms": 30_000, "image_pixels_max": 1 << 22,
+                "calibration": calibration(),
             }  # fmt: skip
             arguments = str(theirs.fileno()), json.dumps(usual | options, default=str)
             command = [sys.executable, "-m", "coeld.engine", *arguments]
             self.process = start(command, pass_fds=(theirs.fileno(),))
-        ours.settimeout(60)
+        ours.settimeout(WAIT_S)
         self.sock = ours
         self.file = ours.makefile("rwb")
 
@@ -93,19 +94,17 @@ class Engine:
         }  # fmt: skip
         self.say("generate", id=ident, ask={"prompt": "the", **usual, **fields})
 
-    def stats_when(self, ready: Callable[[dict], bool], wait_s: float = 10.0) -> dict:
-        """The engine's stats once they are as wanted; the last ones when time is up."""
-        deadline = time.monotonic() + wait_s
-        while True:
-            self.say("stats")
-            stats = self.hear("stats")
-            if ready(stats) or time.monotonic() > deadline:
-                return stats
+    def stats_when(self, ready: Callable[[dict], bool]) -> dict:
+        return until(lambda: ready(stats := self.stats()) and stats, self.stats)
+
+    def stats(self) -> dict:
+        self.say("stats")
+        return self.hear("stats")
 
     def close(self) -> int:
         self.file.close()
         self.sock.close()
-        return self.process.wait(20)
+        return self.process.wait(WAIT_S)
 
     def answer(self, ident: str, **fields) -> tuple[str, dict]:
         """The text of an answer, and its last message."""
@@ -124,9 +123,13 @@ def swarm_of(
 
 
 def swarm_with_table(
-    store: Path, manifest: Manifest, shares: Mapping[str, Sequence[Lot]], route: Sequence[Span] = ()
+    store: Path,
+    manifest: Manifest,
+    shares: Mapping[str, Sequence[Lot]],
+    route: Sequence[Span] = (),
+    **options,
 ) -> tuple[RouteTable, dict[str, Engine]]:
-    engines = {node: Engine(store, node=node) for node in shares}
+    engines = {node: Engine(store, node=node, **options) for node in shares}
     ports = {node: engine.hear("ready")["data_port"] for node, engine in engines.items()}
     addresses = {node: ("127.0.0.1", port) for node, port in ports.items()}
     table = RouteTable(manifest.hash, layout_of(manifest.shape, shares, route), addresses)

@@ -29,7 +29,7 @@ from coeld.trust.listener import SwarmListener
 from coeld.wire.records import DeviceRecord
 from coeld.wire.status_network import NetworkStatus
 from lab.daemons.driver import free_ports
-from tests.fakes.bus import eventually
+from lab.waiting import until_async
 
 HOST = "127.0.0.1"
 
@@ -169,7 +169,7 @@ async def home(folder: Path) -> AsyncIterator[Home]:
 
 async def united(*devices: Device) -> None:
     """Wait until all have the same key and table."""
-    await eventually(
+    await until_async(
         lambda: (
             all(d.record for d in devices)
             and len({(d.key, d.members.replica.digest) for d in devices}) == 1
@@ -180,5 +180,5 @@ async def united(*devices: Device) -> None:
 async def minted(device: Device, **body: int) -> Token:
     while "token" not in (answer := await device.post("/tokens/create", **body)):
         assert answer["error"]["code"] == "starting"
-        await eventually(lambda: device.record)
+        await until_async(lambda: device.record)
     return parse(answer["token"], "the answer")

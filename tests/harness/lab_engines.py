@@ -28,7 +28,7 @@ def engines_in(
             node=node_of(name),
             host=lab.addresses[name],
             start=lambda command, name=name, **popen: lab.start(name, command, **popen),
-            **options,
+            **{"call_deadline_ms": 500} | options,
         )
         for name in shares
     }

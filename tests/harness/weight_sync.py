@@ -20,6 +20,7 @@ from coeld.store.store import Store, free_bytes
 from coeld.swarm.events import Event
 from coeld.swarm.update.disk import Wanted
 from coeld.wire.records import Release
+from lab.waiting import until_async
 
 LOTS = (Lot(0, 0), Lot(2, 1))
 
@@ -78,9 +79,7 @@ class Device:
     async def until(self, check: Callable[[], object]) -> None:
         """Run it until something is so."""
         task = asyncio.create_task(self.weights.run(lambda: self.open), name="weights")
-        async with asyncio.timeout(20):
-            while not check():  # noqa: ASYNC110  # the things that change are not ours to signal
-                await asyncio.sleep(0.005)
+        await until_async(check, poll_s=0.005)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 

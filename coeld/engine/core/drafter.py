@@ -14,7 +14,6 @@ unverified predictions keep the estimates current.
 """
 
 import math
-import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -29,6 +28,7 @@ from coeld.engine.core.sampler import Likely
 from coeld.engine.core.speculation import DRAFT_GAIN_MIN, best_draft
 from coeld.engine.model.batch import DRAFT_TOKENS_MAX, Batch, DraftOutput, DraftStep, Segment
 from coeld.engine.model.draft_head import DraftHeadShare, DraftLayer
+from coeld.engine.model.limits import Clock
 from coeld.engine.parallel.pipeline import Pipeline
 from coeld.errors import Interrupted, Overflowed, PeerError
 from coeld.sizing.facts import DRAFT_VOCABULARY_MIN
@@ -83,8 +83,8 @@ class _Level:
 class Drafter:
     """Drafts for one request at a time, in the scheduler's thread."""
 
-    def __init__(self, share: DraftHeadShare) -> None:
-        self._share = share
+    def __init__(self, share: DraftHeadShare, clock: Clock) -> None:
+        self._share, self._clock = share, clock
         self.acceptance, self.step_s = ACCEPTANCE, 0.0
         """These moving averages track how often the head is right, and what one of its tokens
         takes."""
@@ -133,7 +133,7 @@ class Drafter:
             return found
         if not request.draft_room or not (count or self._idle_s * PROBE_SHARE >= self.step_s):
             return []
-        started_s, verifying = time.monotonic(), gain * times.draft_cost if count else math.inf
+        started_s, verifying = self._clock(), gain * times.draft_cost if count else math.inf
         try:
             draft = self._predict(request, pipeline, verifying, gain * step_cost)
         except PeerError as exc:
@@ -141,7 +141,7 @@ class Drafter:
                 raise
             self._pause()
             raise Interrupted(f"the draft head has failed: {exc}") from exc
-        request.stats.draft_s += time.monotonic() - started_s
+        request.stats.draft_s += self._clock() - started_s
         rules = request.sampler.rules
         return draft[: rules.allowed(draft)] if rules and draft else draft
 
@@ -177,7 +177,7 @@ class Drafter:
             self._read = range(first, first)
         if stop - self._read.stop > 1 + DRAFT_TOKENS_MAX:  # a backlog is no part of `step_s`
             self._read_until(stop - 1, request.tokens, pipeline, 0)
-        started_s, accepted = time.monotonic(), 1.0
+        started_s, accepted = self._clock(), 1.0
         room = min(DRAFT_TOKENS_MAX, request.draft_room)
         for token, logprob in self._guesses(request, pipeline):
             at = min(int(math.exp(logprob) * CONFIDENCE_LEVELS), CONFIDENCE_LEVELS - 1)
@@ -188,7 +188,7 @@ class Drafter:
             draft.append(token)
             if len(draft) == room or accepted * self.acceptance <= verifying + predicting:
                 break
-        self.step_s += GAIN * ((time.monotonic() - started_s) / len(self._predicted) - self.step_s)
+        self.step_s += GAIN * ((self._clock() - started_s) / len(self._predicted) - self.step_s)
         self._idle_s, self._failures = 0.0, 0
         return draft
 

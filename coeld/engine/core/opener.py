@@ -6,20 +6,17 @@ expects any more, the request is looked up again and begins.
 """
 
 import random
-import time
 from collections.abc import Sequence
 from typing import Final
 
 from coeld.engine.core.request import Request
 from coeld.engine.model.batch import PRIVATE, FetchOrder, Opening
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS, KVCache
+from coeld.engine.model.limits import Clock, EngineLimits
 from coeld.engine.parallel.pipeline import Pipeline
 from coeld.engine.parallel.router import Router
 from coeld.wire.layout import ranks
 
-FETCH_PAGES_MIN: Final = 4
-"""A new request asks other devices only if this many pages are missing. That is often in vain,
-and should cost little beside its prefill."""
 POLL_S: Final = (0.002, 0.5)
 POLL_SHARE: Final = 1 / 8
 """Ranks are polled at this share of the time waited so far, within POLL_S. A poll costs the running
@@ -31,19 +28,19 @@ QUICK_FETCH_S: Final = 0.25
 class Opener:
     """The scheduler's thread uses it."""
 
-    def __init__(self, kv: KVCache, router: Router) -> None:
-        self._kv, self._router = kv, router
+    def __init__(self, kv: KVCache, router: Router, clock: Clock, limits: EngineLimits) -> None:
+        self._kv, self._router, self._clock, self._limits = kv, router, clock, limits
         self.fetching: dict[Request, int] = {}
         """Maps the requests that are held back to their numbers in the pipeline."""
         self._since_s = self._poll_at_s = 0.0
 
     @property
     def next_poll_s(self) -> float:
-        return max(0.0, self._poll_at_s - time.monotonic())
+        return max(0.0, self._poll_at_s - self._clock())
 
     @property
     def ends_soon(self) -> bool:
-        return bool(self.fetching) and time.monotonic() - self._since_s < QUICK_FETCH_S
+        return bool(self.fetching) and self._clock() - self._since_s < QUICK_FETCH_S
 
     def open(
         self, pipeline: Pipeline, requests: Sequence[Request], kv_bits: int, token_s: float
@@ -95,12 +92,12 @@ class Opener:
         if not missing or (request.tag & PRIVATE and not reached):
             return False
         was_computed = reached // PAGE_TOKENS > cached // PAGE_TOKENS
-        pages_min = 1 if was_computed else FETCH_PAGES_MIN
+        pages_min = 1 if was_computed else self._limits.fetch_pages_min
         order = FetchOrder([number], self._router.sources(), pages_min, PAGE_TOKENS * token_s)
         if not pipeline.fetch(order):
             return False
         self.fetching[request] = number
-        self._since_s = time.monotonic()
+        self._since_s = self._clock()
         self._poll_at_s = self._since_s + POLL_S[0]
         return True
 
@@ -109,7 +106,7 @@ class Opener:
         if not self.fetching or self.next_poll_s:
             return {}
         pending = pipeline.fetch(FetchOrder([*self.fetching.values()]))
-        now_s = time.monotonic()
+        now_s = self._clock()
         pause_s = POLL_SHARE * (now_s - self._since_s)
         self._poll_at_s = now_s + min(max(POLL_S[0], pause_s), POLL_S[1])
         ended = [request for request, number in self.fetching.items() if number not in pending]

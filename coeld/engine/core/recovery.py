@@ -9,7 +9,7 @@ prefill.
 When a KV cache is full, its copies and unpinned pages are gone already. The newest request is then
 preempted, and resumes later.
 
-A running answer moves to a new layout at once if that costs at most `scheduler.PAUSE_S_MAX`.
+A running answer moves to a new layout at once if that costs at most `EngineLimits.replay_s_max`.
 Otherwise it stays on the old one until it ends, or until the old weights are dropped.
 """
 

@@ -11,7 +11,6 @@ failure.
 """
 
 import math
-import time
 import zlib
 from collections import deque
 from collections.abc import Callable
@@ -36,6 +35,7 @@ from coeld.engine.core.pass_times import PassTimes
 from coeld.engine.core.recovery import Recovery, are_finite, wrong_result
 from coeld.engine.core.request import FinishReason, Request
 from coeld.engine.core.request_stats import ExactSums
+from coeld.engine.core.route_switch import RouteChange, RouteSwitch, time_to_next_copy_s
 from coeld.engine.model.batch import DRAFT_TOKENS_MAX, PRIVATE, TOKEN_BITS, Batch, Usage
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.engine.parallel.pipeline import Pending, Pipeline
@@ -50,27 +50,12 @@ from coeld.errors import (
     PeerBusy,
     PeerError,
 )
-from coeld.sizing.context import COPY_PAGES
 from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
 from coeld.wire.fair_queue import FairQueue
 from coeld.wire.health import KEEP_S
 
 ACTIVE_MAX: Final = 64
 """This is the largest engine.requests_max."""
-CHUNK_S: Final = 0.4
-"""A chunk of a prompt should take this long. Larger chunks are more efficient, but a new request
-waits for the one under way."""
-PAUSE_S_MAX: Final = 0.5
-"""If a replay takes longer, a pipeline of the previous layout is kept as long as it works."""
-SWITCH_WAIT_S: Final = 2.5
-"""A change of route waits at most this long for a page to fill. A device that stops serves for up
-to 3 s more."""
-HAND_OVER_WAIT_S: Final = 2.0
-"""A stopping coordinator waits less, so that its successor can still fetch pages from it."""
-RETURN_WAIT_S: Final = 15.0
-"""It may wait this long if no device is leaving the route."""
-COPY_LAG_TOKENS: Final = 3
-"""A full page has usually been copied this many tokens later."""
 RETRY_S: Final = 0.05
 """Attempts after failures are this far apart; a new route table ends the wait."""
 IMAGE_POLL_S: Final = 0.05
@@ -93,7 +78,7 @@ class Scheduler:
 
     def __init__(self, local: Local, patience_s: float, kv_bits: int = 16) -> None:
         self._local = local
-        self._board = local.peers.board
+        self._board, self._clock = local.peers.board, local.peers.board.clock
         self.kv_bits = kv_bits
 
         self.patience_s = patience_s
@@ -111,10 +96,10 @@ class Scheduler:
         self.preemptions = 0
 
         self.router = Router(local.peers.health, self._board, local.experts)
-        self._opener = Opener(local.kv, self.router)
+        self._opener = Opener(local.kv, self.router, self._clock, local.limits)
         self._cached_route: Route | None = None
         self._route_inputs: object = None
-        self._switch_by_s = math.inf
+        self._switch = RouteSwitch(local.limits)
         self.pipeline: Pipeline | None = None
         self._idle_since_s: float | None = None
         self._hand_over_by_s: float | None = None
@@ -139,22 +124,22 @@ class Scheduler:
 
     def hand_over(self) -> None:
         """End the requests of other members so that they continue elsewhere, once that is cheap."""
-        self._hand_over_by_s = time.monotonic() + HAND_OVER_WAIT_S
+        self._hand_over_by_s = self._clock() + self._local.limits.hand_over_wait_s
 
     def rest(self, idle_s: float = KEEP_S) -> None:
         """Close a pipeline that has been idle for so long."""
-        if self._idle_since_s is not None and time.monotonic() - self._idle_since_s >= idle_s:
+        if self._idle_since_s is not None and self._clock() - self._idle_since_s >= idle_s:
             self._close(abort=False)
 
     def turn(self) -> None:
         """Fill the pipeline and take one batch out of it, or make one attempt to recover."""
-        version, began_s = self._board.version, time.monotonic()
+        version, began_s = self._board.version, self._clock()
         for request in self.active:
             if request.optional and self._local.activity.wait_s:
                 request.cancelled.set()
         for request in [each for each in self.active if each.cancelled.is_set()]:
             self._end(request, None)
-        if self._hand_over_by_s and self.active and not self._page_fills_by(self._hand_over_by_s):
+        if self._hand_over_by_s and began_s + self._next_copy_s() >= self._hand_over_by_s:
             self._fail(EngineGone("it is stopping"), lambda request: request.is_remote)
         if why := self.router.own_wrong_result():
             self._fail(wrong_result(why), lambda request: not request.is_test)
@@ -225,7 +210,7 @@ class Scheduler:
         if stages > 1:
             return CHUNK_TOKENS
         token_s = self.times.prefill_token_s
-        in_time = int(CHUNK_S / token_s) if token_s else 0
+        in_time = int(self._local.limits.chunk_s / token_s) if token_s else 0
         whole_pages = in_time // PAGE_TOKENS * PAGE_TOKENS
         micro_batches = 2 if len(self._route().stages[0]) > 1 else 1
         scale = max((request.chunk_scale for request in self.active), default=1)
@@ -251,7 +236,7 @@ class Scheduler:
             batch = with_history(batch, lone)
 
         stages = self._stages(requests)
-        usage, started_s = Usage(), time.monotonic()
+        usage, started_s = Usage(), self._clock()
         if self.ngrams:
             batch = batch._replace(ngrams=self.ngrams.rows(requests, batch.segments))
         hidden = embed_with_images(requests, batch, self._local.runner.embed, self._boundary)
@@ -283,7 +268,7 @@ class Scheduler:
         """Wait for a batch, and hand its outputs to its requests. Raises PeerError."""
         rows = flight.result()
         began_s = max(flight.started_s, self.turned_s)  # batches overlap in a pipeline
-        now_s = self.turned_s = time.monotonic()
+        now_s = self.turned_s = self._clock()
         self._sharing.finished(flight.requests, self.active, now_s - began_s)
         self._recovery.failures = 0
         segments = flight.batch.segments
@@ -418,35 +403,31 @@ class Scheduler:
         return self.pipeline
 
     def _should_switch(self, current: Route) -> bool:
-        """Return whether to leave the current route now. Within one layout that is always cheap:
-        the device that comes back, or its standby, has copies of the KV cache."""
         best = self._route()
-        if best.requantized != current.requantized:
-            return True
-        if best.stages == current.stages:
-            self._switch_by_s = math.inf
+        if best.stages == current.stages and best.requantized == current.requantized:
+            self._switch.reset()
             return False
-        cheap = sum(request.replay_s for request in self.active) <= PAUSE_S_MAX
-        if cheap or best.generation != current.generation:
-            return cheap
-        wait_s = SWITCH_WAIT_S if self.router.is_losing_device(current) else RETURN_WAIT_S
-        self._switch_by_s = min(self._switch_by_s, time.monotonic() + wait_s)
-        return not (self.router.is_reachable(current) and self._page_fills_by(self._switch_by_s))
+        change = RouteChange(
+            replay_s=sum(request.replay_s for request in self.active),
+            next_copy_s=self._next_copy_s(),
+            changes_bits=best.requantized != current.requantized,
+            changes_layout=best.generation != current.generation,
+            is_losing_device=self.router.is_losing_device(current),
+            is_reachable=self.router.is_reachable(current),
+        )
+        return self._switch.is_due(change, self._clock())
 
-    def _page_fills_by(self, until_s: float) -> bool:
-        """Return whether the oldest answer is about to complete a page. Only full pages are copied,
-        so a switch right after that replays a few tokens instead of up to a page."""
-        request = self.active[0]
-        period = PAGE_TOKENS * (COPY_PAGES if self._local.kv.has_state else 1)
-        past = (request.computed - COPY_LAG_TOKENS) % period
-        in_time = time.monotonic() + (period - past) * self.token_s < until_s
-        return request.generated > 0 and past > DRAFT_TOKENS_MAX and in_time
+    def _next_copy_s(self) -> float:
+        if not (self.active and self.active[0].generated):
+            return math.inf
+        computed, has_state = self.active[0].computed, self._local.kv.has_state
+        return time_to_next_copy_s(computed, self.token_s, has_state, DRAFT_TOKENS_MAX)
 
     def _close(self, abort: bool) -> None:
         if self.pipeline is not None:
             self.pipeline.close(abort)
         self.pipeline = None
-        self._switch_by_s = math.inf
+        self._switch.reset()
         self._flights.clear()
         self._opener.fetching.clear()
         for request in self.active:
@@ -455,7 +436,7 @@ class Scheduler:
     def _go_idle(self) -> None:
         if self._flights:
             self._close(abort=True)
-        self._idle_since_s = time.monotonic()
+        self._idle_since_s = self._clock()
         if self.ngrams:
             self.ngrams.rest()
         self._fitting = ACTIVE_MAX
@@ -479,8 +460,8 @@ class Scheduler:
             return
         recovery.avoid_culprit(error, self.active)
         if self.router.waits_for_hung():
-            self._board.progressed_s = time.monotonic()
-        hopeless = recovery.record_failure(self.active, began_s, time.monotonic(), self.patience_s)
+            self._board.progressed_s = self._clock()
+        hopeless = recovery.record_failure(self.active, began_s, self._clock(), self.patience_s)
         for request in hopeless:
             self._end(request, recovery.outcome(request, error, self._route(), self.patience_s))
         if recovery.failures > 1 and self.active:

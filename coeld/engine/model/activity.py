@@ -9,6 +9,8 @@ import math
 import time
 from typing import Final
 
+from coeld.engine.model.limits import Clock
+
 QUIET_S: Final = 1.0
 """Optional work waits this long after a request, so that it does not delay a series of them."""
 
@@ -16,7 +18,8 @@ QUIET_S: Final = 1.0
 class Activity:
     """All models of a process share one. Any thread may use it."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock = time.monotonic) -> None:
+        self._clock = clock
         self._working: set[object] = set()
         self._quiet_at_s = -math.inf
 
@@ -27,7 +30,7 @@ class Activity:
     @property
     def wait_s(self) -> float:
         """Return the least time until the device is quiet, or 0 if it is."""
-        return QUIET_S if self.busy else max(0.0, self._quiet_at_s - time.monotonic())
+        return QUIET_S if self.busy else max(0.0, self._quiet_at_s - self._clock())
 
     def mark(self, source: object, working: bool) -> None:
         """Record whether `source` has work that is not optional."""
@@ -39,4 +42,4 @@ class Activity:
 
     def postpone(self) -> None:
         """Keep optional work waiting, as after a request."""
-        self._quiet_at_s = time.monotonic() + QUIET_S
+        self._quiet_at_s = self._clock() + QUIET_S

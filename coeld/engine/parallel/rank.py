@@ -38,6 +38,7 @@ from coeld.engine.model.graphs import Table
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.model.kv_cache.page import BlockTable
 from coeld.engine.model.kv_cache.page_format import Share
+from coeld.engine.model.limits import EngineLimits
 from coeld.engine.model.native import structs
 from coeld.engine.model.native.structs import KernelSegment
 from coeld.engine.model.ngram_rows import decode_rows
@@ -69,6 +70,7 @@ class Local(NamedTuple):
     activity: Activity
     waits: WaitTuner
     draft_head: DraftHeadShare
+    limits: EngineLimits
 
     @property
     def me(self) -> NodeId:

@@ -19,6 +19,7 @@ from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.kv_cache import disk_cache
 from coeld.engine.model.kv_cache.checkpoints import cache_for
 from coeld.engine.model.kv_cache.spill import Spiller
+from coeld.engine.model.limits import Clock, EngineLimits
 from coeld.engine.model.ngram_rows import check_type
 from coeld.engine.model.offload.offloader import UNLIMITED, Offloader
 from coeld.engine.model.ort.accelerator import Accelerator
@@ -77,8 +78,12 @@ class OpenModel:
         kv_bits: KvBits = "auto",
         lazy_text: bool = False,
         on_failure: Callable[[NodeId, PeerError], None] = lambda _node, _error: None,
+        clock: Clock = time.monotonic,
+        limits: EngineLimits | None = None,
     ) -> None:
-        """A device that is alone has no `peers`. `on_failure` is called when a peer fails."""
+        """A device that is alone has no `peers`. `on_failure` is called when a peer fails.
+        `clock` times the KV cache and background work; the scheduler uses its route board's."""
+        limits = limits or EngineLimits()
         self.manifest, self._store = manifest, store
         self.peers = peers or Peers(Introduction("", manifest.hash, ALONE), 1.0)
         self.peers.on_failure = on_failure
@@ -87,7 +92,7 @@ class OpenModel:
         self.text = ModelText(manifest, store, lazy_text)
         self.text.images.peers = self.peers
         give_memory_back()  # reading a vocabulary takes three times what it leaves
-        self.runner, self.kv = Runner(manifest, store), cache_for(manifest)
+        self.runner, self.kv = Runner(manifest, store), cache_for(manifest, clock)
         self._options: EngineOptions | None = None
         """A daemon sets these with `configure`; benchmarks have none."""
         self.context = Context(0, "", "")
@@ -98,11 +103,11 @@ class OpenModel:
         self.offloader = Offloader(manifest, store, self.experts, lambda: self.kv.bytes)
         self.demand = self.offloader.demand
         self.offloader.measure = self.text.images.encoder.make_room = self.measure_memory
-        self.fetcher = Fetcher(self.kv, self.peers)
-        activity = activity or Activity()
+        self.fetcher = Fetcher(self.kv, self.peers, limits)
+        activity = activity or Activity(clock)
         parts = self.runner, self.experts, self.kv, self.peers, self.offloader, self.fetcher
         self.draft_head = DraftHeadShare(self.runner, store, self.is_answering)
-        self.local = Local(*parts, activity, WaitTuner(), self.draft_head)
+        self.local = Local(*parts, activity, WaitTuner(), self.draft_head, limits)
         self.copier = Copier(self.local)
         bits = chosen_kv_bits(kv_bits, self.demand.kv_bits)
         self.scheduler = Scheduler(self.local, patience_s, bits)
@@ -217,7 +222,7 @@ class OpenModel:
     def is_answering(self) -> bool:
         """Whether tokens flow: a request that waits for lots, or that was thrown back, wants them
         loaded at full speed."""
-        flowing = time.monotonic() - self.scheduler.turned_s < FLOWING_S
+        flowing = self.board.clock() - self.scheduler.turned_s < FLOWING_S
         return flowing and any(r.stalls.since_s is None for r in list(self.scheduler.active))
 
     def follow(self, table: RouteTable) -> None:
@@ -229,7 +234,7 @@ class OpenModel:
         self.draft_head.assigned = table.draft_head
         may_draft = self._options is None or self._options.speculation == "auto"
         if may_draft and table.draft_head is not None and self.scheduler.drafter is None:
-            self.scheduler.drafter = Drafter(self.draft_head)
+            self.scheduler.drafter = Drafter(self.draft_head, self.board.clock)
         at_risk = table.layout.standby_lots(self.local.me, table.late) if table.layout else 0
         self.offloader.expect_takeover(members(at_risk, self.demand.experts))
         if self.offloader.budget_bytes != table.budget_bytes:

@@ -1,37 +1,22 @@
 """Devices of `lab/engines/span_devices.py`, which end with the test."""
 
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable
 from functools import cache
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from coeld.engine.parallel.kv_copies import fetcher
 from coeld.engine.parallel.rank import Rank
 from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.text.tokenizer import ModelText
 from coeld.ids import NodeId
 from coeld.store.store import Store
+from lab.engines.clocks import ManualClock
 from lab.engines.span_devices import CHAIN, GROUP, A, D, Device
 from tests.conftest import GRANITE, REAL_MODEL
 from tests.harness.chat_models import FAMILIES, derived
-
-
-@pytest.fixture(autouse=True)
-def patient_fetches(monkeypatch) -> None:
-    """A tiny model computes a page sooner than a busy host starts a thread."""
-    monkeypatch.setattr(fetcher, "START_DEADLINES_MIN", 1.0)
-
-
-@pytest.fixture(autouse=True)
-def cheap_replays(monkeypatch) -> None:
-    """A tiny model's replay is cheap, even if a busy host has stalled its prefill. Tests of costly
-    replays set their own limit."""
-    monkeypatch.setattr("coeld.engine.core.scheduler.PAUSE_S_MAX", 60.0)
 
 
 @pytest.fixture(scope="module")
@@ -41,11 +26,11 @@ def tiny(tiny_store):
 
 
 @pytest.fixture
-def device(tiny, tiny_store):
+def device(tiny, tiny_store, cache_clock):
     made: list[Device] = []
 
     def make(node: NodeId, **options) -> Device:
-        made.append(Device(tiny, tiny_store, node, **options))
+        made.append(Device(tiny, tiny_store, node, clock=cache_clock, **options))
         return made[-1]
 
     make.store = tiny_store
@@ -108,11 +93,9 @@ def route(request):
 
 
 @pytest.fixture
-def clock(monkeypatch):
-    """The fetches' time moves only when the test moves it."""
-    made = SimpleNamespace(now_s=time.monotonic(), monotonic=lambda: made.now_s)
-    monkeypatch.setattr(fetcher, "time", made)
-    return made
+def cache_clock() -> ManualClock:
+    """Times the KV caches, fetches and copies of all devices."""
+    return ManualClock()
 
 
 @pytest.fixture

@@ -95,7 +95,7 @@ def test_two_engines_share_a_model_and_answer_as_one(agent, tiny, tiny_store) ->
     pair[1].process.wait()
     text, message = pair[0].answer("alone")
     assert (text, message.get("type")) == ("", "NotCovered"), (expected, message)
-    assert [*pair[0].stats_when(bool)["avoided"]] == [far]
+    assert [*pair[0].stats()["avoided"]] == [far]
     pair[0].load(lots[11:])
     pair[0].hear("loaded")
     pair[0].follow(
@@ -116,7 +116,7 @@ def test_the_next_turn_of_a_conversation_is_not_read_again(agent, tiny) -> None:
     text, done = agent.answer("three", prompt=prompt, cache_prompt=True)
     assert text == anew
     assert 0 < done["cached_tokens"] < done["prompt_tokens"]
-    assert agent.stats_when(lambda stats: True)["kv_bytes"] > 0
+    assert agent.stats()["kv_bytes"] > 0
 
 
 def test_errors_name_the_request_and_what_to_do(agent, tiny) -> None:

@@ -11,10 +11,10 @@ import pytest
 from coeld.engine.model.kv_cache.disk_cache import FOLDER
 from coeld.store.store import Store
 from coeld.trust import RENEW
-from lab.engines.span_devices import becomes
 from lab.engines.trusted import member, swarm
 from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import write_folder
+from lab.waiting import until
 from tests.harness.chat_models import REWRITING, passage
 from tests.harness.engine import Engine, calibration
 
@@ -63,5 +63,5 @@ def test_a_removal_clears_the_cache_in_memory_and_on_disk(store, tmp_path) -> No
         other_model.touch()
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as agent:
             agent.sendto(RENEW, f"\0{name}")
-        assert becomes(lambda: not other_model.exists())
+        until(lambda: not other_model.exists())
         assert cached_tokens(engine) == 0

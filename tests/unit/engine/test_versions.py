@@ -19,6 +19,7 @@ from coeld.store.store import Store
 from coeld.wire.ipc import commands, events
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.requests import TextDelta
+from lab.waiting import WAIT_S
 from tests.harness.engine import NODE, Engine, calibration, swarm_with_table
 
 
@@ -66,7 +67,7 @@ def test_asked_twice_to_open_a_version_it_keeps_what_is_loaded(engine, two_versi
     opens(engine, first)
     engine.say("open", model="tiny", hash=first.hash)
     assert engine.hear("opened")["hash"] == first.hash
-    assert engine.stats_when(lambda stats: True)["lots"] == 24
+    assert engine.stats()["lots"] == 24
 
 
 def test_a_version_that_is_damaged_does_not_take_the_place_of_one_that_works(
@@ -131,7 +132,9 @@ class Link:
 
     def wait(self, kind: type, times: int = 1) -> None:
         with self.changed:
-            assert self.changed.wait_for(lambda: self.kinds.count(kind) >= times, 20), self.kinds
+            assert self.changed.wait_for(lambda: self.kinds.count(kind) >= times, WAIT_S), (
+                self.kinds
+            )
 
 
 def test_the_old_model_is_out_of_memory_before_the_new_one_is_made(
@@ -168,4 +171,4 @@ def test_the_old_model_is_out_of_memory_before_the_new_one_is_made(
     assert alive == [0, 0, 0]
     link.orders.put(commands.CancelRequest("3"))
     link.orders.put(None)
-    engine.join(5)
+    engine.join(WAIT_S)

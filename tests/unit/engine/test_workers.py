@@ -19,9 +19,9 @@ from coeld.engine.model.worker_messages import ImageSetup, MeasureImage
 from coeld.errors import BadRequest, Unavailable
 from coeld.store.store import Store
 from coeld.ui.cli import main
-from lab.engines.span_devices import becomes
 from lab.models.tiny_encoders import TEXTS, write_encoder, write_reranker
 from lab.models.tiny_vision import IMAGES, write_seeing
+from lab.waiting import until
 from tests.harness.engine import Engine
 from tests.harness.vision import FLOAT32, MARKS, add
 
@@ -94,7 +94,7 @@ def test_libraries_stay_in_workers_whose_failure_costs_one_request(engine, tmp_p
         (worker,) = {*workers(engine)} - {*started}
         worker.suspend()
         ask(1)
-        assert becomes(partial(has_unread_request, worker))
+        until(partial(has_unread_request, worker))
         assert engine.answer("meanwhile")[0] == text
         worker.kill()
         failure = outcome(engine)
@@ -102,12 +102,12 @@ def test_libraries_stay_in_workers_whose_failure_costs_one_request(engine, tmp_p
         ask(1)
         assert outcome(engine)["ev"] != "error"
         started = workers(engine)
-    assert engine.stats_when(bool)["worker_bytes"] > 20_000_000
+    assert engine.stats()["worker_bytes"] > 20_000_000
     mapped = Path(f"/proc/{engine.process.pid}/maps").read_text()
     assert not [name for name in ("onnxruntime", "PIL", "pillow") if name in mapped]
     started[0].suspend()  # as if it were stuck in a library
     engine.process.kill()
-    assert becomes(lambda: all(map(has_ended, started)))
+    until(lambda: all(map(has_ended, started)))
 
 
 def test_text_encoders_share_a_worker_that_ends_with_the_last(engine) -> None:
@@ -119,11 +119,11 @@ def test_text_encoders_share_a_worker_that_ends_with_the_last(engine) -> None:
     encode(engine, "ranker")
     assert (outcome(engine)["ev"], workers(engine)) == ("vectors_done", [worker])
     worker.kill()  # while it idles, which costs no request
-    assert becomes(lambda: has_ended(worker))
+    until(lambda: has_ended(worker))
     encode(engine, "ranker")
     assert outcome(engine)["ev"] == "vectors_done"
     engine.say("close_encoder", model="ranker")
-    assert becomes(lambda: not workers(engine))
+    until(lambda: not workers(engine))
 
 
 @pytest.fixture
@@ -153,5 +153,5 @@ def test_a_worker_that_gets_nothing_done_is_replaced(worker, monkeypatch) -> Non
         patch.setattr(worker_client, "DISK_STALL_S", 0.2)
         with pytest.raises(Unavailable, match="has not answered"):
             worker.call(MeasureImage(IMAGES[0]), tuple[int, int])
-    assert becomes(lambda: has_ended(stopped))
+    until(lambda: has_ended(stopped))
     assert worker.call(MeasureImage(IMAGES[0]), tuple[int, int])

@@ -16,6 +16,7 @@ from coeld.host.disk_threads import (
     queue_state_write,
 )
 from lab.daemons.loop_guard import guarded, take_findings
+from lab.waiting import WAIT_S
 
 PROGRAM = """
 import asyncio, os, pathlib, shutil, sys, uvloop
@@ -62,7 +63,7 @@ def test_changes_of_the_state_keep_their_order_behind_a_stalled_one() -> None:
     disk, done = threading.Event(), []
 
     async def main() -> None:
-        queue_state_write(lambda: done.append(disk.wait(20)))
+        queue_state_write(lambda: done.append(disk.wait(WAIT_S)))
         queue_state_write(lambda: done.append("second"))
         asyncio.get_running_loop().call_soon(disk.set)
         await in_state_thread(done.append, "third")
@@ -81,7 +82,7 @@ def test_a_cancelled_task_closes_its_file_only_after_the_call_has_ended() -> Non
 
     async def work() -> None:
         async with entered(opened):
-            await finish_in_thread(lambda: steps.append(disk.wait(20)))
+            await finish_in_thread(lambda: steps.append(disk.wait(WAIT_S)))
 
     async def main() -> None:
         task = asyncio.create_task(work())
@@ -100,7 +101,7 @@ def test_a_stalled_reading_is_neither_awaited_nor_repeated() -> None:
     disk, calls = threading.Event(), []
 
     async def main() -> None:
-        refresher = Refresher(lambda: calls.append(disk.wait(20)), wait_s=0.01)
+        refresher = Refresher(lambda: calls.append(disk.wait(WAIT_S)), wait_s=0.01)
         assert [await refresher.refresh() for _ in range(5)] == [False] * 5
         disk.set()
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from coeld.host.notify import notify
+from lab.waiting import WAIT_S
 
 UNITS = Path(__file__).parents[3] / "systemd"
 
@@ -30,7 +31,7 @@ def test_the_service_is_told_that_we_are_ready(
         receiver.bind(str(tmp_path / "notify"))
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
         notify("READY=1")
-        receiver.settimeout(1)
+        receiver.settimeout(WAIT_S)
         assert receiver.recv(100) == b"READY=1"
 
 

@@ -18,6 +18,7 @@ from coeld.settings.config import load
 from coeld.ui.temporary_daemon import temporary_daemon
 from lab.daemons.hub_server import running_hub
 from lab.models.tiny_checkpoints import write_folder
+from lab.waiting import until
 from tests.harness.terminal import Terminal
 
 SHORT = ("--max-tokens", "4", "--stats")
@@ -125,10 +126,7 @@ def test_chats_share_a_daemon_until_the_last_one_ends(tiny_gguf: Path, socket: P
     finally:
         for chat in chats:
             chat.process.kill()
-    deadline = time.monotonic() + 30
-    while socket.exists():
-        assert time.monotonic() < deadline, "the daemon has outlived its last command"
-        time.sleep(0.05)
+    until(lambda: not socket.exists(), "the daemon has outlived its last command")
 
 
 @pytest.mark.slow

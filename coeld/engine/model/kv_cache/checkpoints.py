@@ -41,6 +41,7 @@ from coeld.engine.model.batch import PRIVATE
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.model.kv_cache.page import BlockTable, Copy, Page, Prefix
 from coeld.engine.model.kv_cache.page_format import OS_PAGE, ShardSet, Share
+from coeld.engine.model.limits import Clock
 from coeld.errors import CacheFull, FrameError
 from coeld.sizing.context import COPY_PAGES
 from coeld.sizing.facts import BATCH_TOKENS_MAX
@@ -91,17 +92,17 @@ class _Sequence:
             raise FrameError(f"a segment at {position}, before the state at {self.floor}")
 
 
-def cache_for(manifest: Manifest) -> KVCache:
+def cache_for(manifest: Manifest, clock: Clock = time.monotonic) -> KVCache:
     if any(cache.window for cache in manifest.caches):
-        return WindowCache(manifest)
-    return CheckpointCache(manifest) if manifest.state_bytes else KVCache(manifest)
+        return WindowCache(manifest, clock)
+    return CheckpointCache(manifest, clock) if manifest.state_bytes else KVCache(manifest, clock)
 
 
 class CheckpointCache(KVCache):
     """Adds the checkpoints and saved inputs of recurrent layers to the KV cache."""
 
-    def __init__(self, manifest: Manifest) -> None:
-        super().__init__(manifest)
+    def __init__(self, manifest: Manifest, clock: Clock) -> None:
+        super().__init__(manifest, clock)
         state = sum(each.state_bytes + each.window * each.token_bytes for each in manifest.caches)
         token_bytes = sum(each.token_bytes for each in manifest.caches if not each.window)
         self._interval = -(-2 * state // max(1, PAGE_TOKENS * token_bytes))
@@ -295,7 +296,7 @@ class CheckpointCache(KVCache):
     def _mark_idle(self, page: Page) -> None:
         kept = page.format.state_mask | page.format.saved_mask
         if page not in self._holders and page.resident & kept:
-            self._idle[page] = time.monotonic()
+            self._idle[page] = self.clock()
 
     def _discard(self, page: Page, what: int) -> None:
         fmt = page.format
@@ -355,7 +356,7 @@ class WindowCache(CheckpointCache):
         return any(end in sequence.lasting or (end + 1) % self._interval == 0 for end in ends)
 
     def _leave_page(self, sequence: _Sequence, page: Page, temporary: int) -> None:
-        self._idle[page] = -math.inf if temporary else time.monotonic()
+        self._idle[page] = -math.inf if temporary else self.clock()
         if temporary:
             page.sealed &= ~page.format.state_shards
 

@@ -11,7 +11,6 @@ conversation in use move to the disk instead (coeld.engine.model.kv_cache.spill)
 
 import math
 import threading
-import time
 import weakref
 from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -25,6 +24,7 @@ import numpy as np
 from coeld.engine.model.batch import PRIVATE
 from coeld.engine.model.kv_cache.page import Copy, Extent, Page, Prefix
 from coeld.engine.model.kv_cache.page_format import PageFormat, ShardSet
+from coeld.engine.model.limits import Clock
 from coeld.sizing.context import PAGE_TOKENS, SpillFault
 
 PIECE_BYTES: Final = 2 << 20
@@ -66,8 +66,8 @@ class Spill(Protocol):
 class CopyStore:
     """Shares the lock of its KV cache, which also makes room for it."""
 
-    def __init__(self, lock: threading.RLock) -> None:
-        self.lock = lock
+    def __init__(self, lock: threading.RLock, clock: Clock) -> None:
+        self.lock, self._clock = lock, clock
         self.bytes = self.spilled_bytes = 0
         """Count the copies in memory and on the disk."""
         self.spill: Spill | None = None
@@ -122,7 +122,7 @@ class CopyStore:
 
     def in_use(self) -> list[Prefix]:
         """Return the prefixes of the conversations in use, first pages first."""
-        since_s = time.monotonic() - COPY_HANDICAP_S
+        since_s = self._clock() - COPY_HANDICAP_S
         with self.lock:
             found = [prefix for prefix in self._prefixes.values() if prefix.is_in_use(since_s)]
         return sorted(found, key=lambda prefix: prefix.index)
@@ -161,7 +161,7 @@ class CopyStore:
     def add(self, prefix: Prefix, copy: Copy) -> None:
         with self.lock:
             if copy.shards & ~prefix.held:
-                self._by_age, prefix.written_s = [], time.monotonic()
+                self._by_age, prefix.written_s = [], self._clock()
                 self._set(prefix, (*prefix.copies, copy))
 
     def drop(self, prefix: Prefix, shards: ShardSet) -> None:
@@ -210,7 +210,7 @@ class CopyStore:
         overdraft, because its conversation is in use."""
         if not self.spill:
             return False
-        if not (prefix or self._oldest()).is_in_use(time.monotonic() - COPY_HANDICAP_S):
+        if not (prefix or self._oldest()).is_in_use(self._clock() - COPY_HANDICAP_S):
             return False
         self.spill.note_loss()
         return self.spill.start()

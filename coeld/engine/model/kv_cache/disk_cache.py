@@ -35,6 +35,7 @@ from coeld.engine.model.kv_cache.copies import PIECE_BYTES
 from coeld.engine.model.kv_cache.kv_cache import KVCache
 from coeld.engine.model.kv_cache.page import Copy, Prefix
 from coeld.engine.model.kv_cache.page_format import ShardSet
+from coeld.engine.model.limits import Clock
 from coeld.settings.device import RESERVE_FACTOR
 from coeld.store.store import free_bytes
 from coeld.wire.health import DISK_STALL_S
@@ -73,16 +74,17 @@ class _Epoch:
 class StallWatch:
     """Notices a disk that has stalled for so long that nothing should wait for it any more."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
         self._began_s: dict[object, float] = {}
 
     @property
     def is_stalled(self) -> bool:
-        return any(time.monotonic() - at_s > DISK_STALL_S for at_s in [*self._began_s.values()])
+        return any(self._clock() - at_s > DISK_STALL_S for at_s in [*self._began_s.values()])
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        self._began_s[mark := object()] = time.monotonic()
+        self._began_s[mark := object()] = self._clock()
         try:
             yield
         finally:
@@ -106,7 +108,7 @@ class DiskCache:
         self._changed = threading.Condition()
         self._writing = self._closed = self._warned = False
         self._next_notice_s = 0.0
-        self._stalls = StallWatch()
+        self._stalls = StallWatch(kv.clock)
         self._room_bytes = 0
         """This much may be written before the folder is measured again."""
         self._prepared: _Epoch | None = None

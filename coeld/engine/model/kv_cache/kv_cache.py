@@ -43,6 +43,7 @@ from coeld.engine.model.kv_cache.page_format import (
     os_pages,
     page_mask,
 )
+from coeld.engine.model.limits import Clock
 from coeld.errors import CacheFull
 from coeld.ids import NodeId
 from coeld.sizing.context import PAGE_TOKENS as PAGE_TOKENS
@@ -59,7 +60,8 @@ class KVCache:
     """Allocates, finds and evicts pages. It is thread-safe, but a block table belongs to one
     thread."""
 
-    def __init__(self, manifest: Manifest) -> None:
+    def __init__(self, manifest: Manifest, clock: Clock = time.monotonic) -> None:
+        self.clock = clock
         exact = manifest.kv_bits == 32
         self.formats = {bits: PageFormat(manifest, 32 if exact else bits) for bits in (8, 16)}
         self.has_state = bool(self.formats[16].state_mask)
@@ -82,7 +84,7 @@ class KVCache:
         """Maps pages to the time of their release, oldest first. Children come before their parent,
         so the first is a leaf."""
         self._lock = threading.RLock()
-        self.copies = CopyStore(self._lock)
+        self.copies = CopyStore(self._lock, clock)
         self.returns = Returns()
         self.epoch = 0
         """Counts the flushes of the swarm's caches. Only devices in one epoch exchange copies."""
@@ -170,7 +172,7 @@ class KVCache:
                 self.copies.seal(table.sealed[-1], page, shards)
             if self.disk and saved and not (table.sealed[-1].private or self.has_gpu_copies):
                 self.disk.save(saved)
-            self.copies.touch(table.sealed, time.monotonic())
+            self.copies.touch(table.sealed, self.clock())
         self.on_sealed(table, False)
 
     def on_disk(self, prefix: Prefix) -> ShardSet:
@@ -257,8 +259,8 @@ class KVCache:
             for prefix in table.sealed:
                 if ended and prefix.private:
                     self.copies.discard(prefix, prefix.format.all_shards)
-        if ended and table.sealed:
-            self.on_sealed(table, True)
+            if ended and table.sealed:  # locked, so that it is never seen released but unreported
+                self.on_sealed(table, True)
 
     def trim(self, spare_bytes: int = 0) -> None:
         """Evict until so many bytes are free within the limits, or all pages are pinned."""
@@ -276,9 +278,9 @@ class KVCache:
         """Drop the private pages of requests that have not come back."""
         with self._lock:
             for page, since_s in list(self._unpinned.items()):
-                if page.keys[0] & PRIVATE and time.monotonic() - since_s >= ORPHAN_S:
+                if page.keys[0] & PRIVATE and self.clock() - since_s >= ORPHAN_S:
                     self._remove_unused(page)
-            self.copies.expire(time.monotonic() - ORPHAN_S)
+            self.copies.expire(self.clock() - ORPHAN_S)
 
     def flush(self, culprit: NodeId | None = None) -> None:
         """Nothing that `culprit`, or by default any device, may have got wrong will be found again:
@@ -452,7 +454,7 @@ class KVCache:
 
     def _populate(self, page: Page, wanted: int) -> None:
         """Touch the memory now, so that `bytes` is what the system sees. Raises CacheFull."""
-        page.written_s = time.monotonic()
+        page.written_s = self.clock()
         while new := wanted & ~page.resident:
             self._reserve(new.bit_count() * OS_PAGE)
             if wanted & ~page.resident != new:  # a part of this very page was evicted
@@ -470,7 +472,7 @@ class KVCache:
         page = table.pages.pop()
         page.users.remove(table.number)
         if not page.users:
-            self._unpinned[page] = time.monotonic()
+            self._unpinned[page] = self.clock()
         return page
 
     def _remove_unused(self, page: Page) -> None:

@@ -15,7 +15,6 @@ import errno
 import logging
 import math
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
@@ -59,7 +58,7 @@ class Spiller:
         self._folder, self._is_computing = folder, is_computing
         self._kept_free_bytes = int(reserve_bytes * RESERVE_FACTOR)
         self._file: SpillFile | None = None
-        self._stalls = StallWatch()
+        self._stalls = StallWatch(kv.clock)
         self._closed = threading.Event()
         self._is_running = self._has_work = False
         self._retry_at_s = self._read_s = -math.inf
@@ -82,7 +81,7 @@ class Spiller:
     def start(self) -> bool:
         """Return False if it is at work already, or cannot work now."""
         with self._lock:
-            is_barred = time.monotonic() < self._retry_at_s or self._closed.is_set()
+            is_barred = self._kv.clock() < self._retry_at_s or self._closed.is_set()
             if self._has_work or is_barred or self.is_stalled:
                 return False
             self._has_work = True
@@ -93,7 +92,7 @@ class Spiller:
         """Spill a conversation even if it is idle. Return whether some of it is on its way."""
         if not self._foreign(path):
             return False
-        self._copies.touch(path, time.monotonic())
+        self._copies.touch(path, self._kv.clock())
         return self.start() or self.is_active
 
     def note_loss(self) -> None:
@@ -110,7 +109,7 @@ class Spiller:
         for extent in extents:
             with self._stalls.watching():
                 data = file.read(extent)
-            self._read_s = time.monotonic()
+            self._read_s = self._kv.clock()
             if data is not None:
                 found.append(Copy(extent.shards, np.frombuffer(data, np.uint8), extent.gpu))
             elif extent in prefix.extents:  # else it has been freed meanwhile
@@ -161,7 +160,7 @@ class Spiller:
                     self._write(batch, epoch)
             except OSError as error:
                 with self._lock:
-                    self._has_work, self._retry_at_s = False, time.monotonic() + RETRY_S
+                    self._has_work, self._retry_at_s = False, self._kv.clock() + RETRY_S
                 is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
                 self._report("full" if is_full else "failing", error.strerror)
 
@@ -198,7 +197,7 @@ class Spiller:
 
     def _write(self, batch: Sequence[tuple[Prefix, Copy]], epoch: int) -> None:
         """Raises OSError."""
-        began_s, copies = time.monotonic(), [copy for _prefix, copy in batch]
+        began_s, copies = self._kv.clock(), [copy for _prefix, copy in batch]
         self._make_room(sum(copy.bytes for copy in copies), batch[0][0].used_s - COPY_HANDICAP_S)
         with self._stalls.watching():
             self._file = self._file or SpillFile(self._folder)
@@ -212,7 +211,7 @@ class Spiller:
                     self._copies.released.append(extent)
         is_busy = self._is_computing() or self._read_s > began_s - PAUSE_S_MAX
         if is_busy and not self._is_urgent():
-            self._closed.wait(min(PAUSE_FACTOR * (time.monotonic() - began_s), PAUSE_S_MAX))
+            self._closed.wait(min(PAUSE_FACTOR * (self._kv.clock() - began_s), PAUSE_S_MAX))
 
     def _is_urgent(self) -> bool:
         """Return whether half of the overdraft is used."""

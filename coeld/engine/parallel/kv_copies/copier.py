@@ -17,7 +17,6 @@ every answer.
 """
 
 import threading
-import time
 from collections.abc import Sequence
 from functools import reduce
 from operator import or_
@@ -41,12 +40,6 @@ TURN_S: Final = 2.0
 """After this time a conversation with a backlog lets the others have their turn."""
 BUSY_S: Final = 1.0
 """A device counts as computing for this long after a pass."""
-RETRY_S: Final = 5.0
-"""A device that has failed is left out for this long, or until the route table changes."""
-RETRY_S_MAX: Final = 300.0
-"""The time doubles up to this while a device keeps missing deadlines, which delays other copies."""
-REPLY_DEADLINES: Final = 3
-"""A device must begin its reply within this many call deadlines."""
 SPILL_WAIT_S: Final = 0.25
 """A device that is making room on its disk gets further copies after this time."""
 END_S: Final = 0.5
@@ -98,6 +91,7 @@ class Copier:
 
     def __init__(self, local: Local) -> None:
         self._local, self._kv = local, local.kv
+        self._clock, self._limits = local.kv.clock, local.limits
         self._lock = threading.RLock()
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
@@ -150,7 +144,7 @@ class Copier:
     def maintain(self, keys: list[int], kv_bits: int) -> None:
         """Retry failed devices, and update `coverage` for these keys. Call it every few seconds."""
         with self._lock:
-            left_out = {n: at_s for n, at_s in self._retry_at_s.items() if time.monotonic() < at_s}
+            left_out = {n: at_s for n, at_s in self._retry_at_s.items() if self._clock() < at_s}
             if left_out != self._retry_at_s or self._epoch != self._kv.epoch:
                 self._retry_at_s = left_out
                 self._start_over()
@@ -239,16 +233,16 @@ class Copier:
         offered = backlog.computed or reduce(or_, (prefix.held for prefix in path))
         wanted = {n: offered if n == backlog.fallback else some for n, some in targets.items()}
         nodes = [node for node, shards in wanted.items() if shards & offered]
-        remotes = self._list(nodes, path, max(0.0, time.monotonic() - backlog.last.used_s))
+        remotes = self._list(nodes, path, max(0.0, self._clock() - backlog.last.used_s))
         receivers = [each for each in remotes if self._drop_obsolete(each, path, backlog)]
-        until_s = time.monotonic() + TURN_S
+        until_s = self._clock() + TURN_S
         for index, prefix in enumerate(path):
             if backlog.ended and prefix.private:  # another stage here may still pin its page
                 continue
             held = prefix.held & offered
             for remote in receivers:
                 if lacking := held & wanted[remote.node] & remote.portable & ~remote.held[index]:
-                    if time.monotonic() > until_s or self._closed.is_set():
+                    if self._clock() > until_s or self._closed.is_set():
                         return False
                     if not self._send(remote, prefix, lacking):
                         receivers = [each for each in receivers if each is not remote]
@@ -278,7 +272,7 @@ class Copier:
     def _send(self, remote: RemoteCopies, prefix: Prefix, shards: ShardSet) -> bool:
         """Copy shards of one page to a peer. Return False if the peer has failed or has no room."""
         for some in prefix.format.split(shards, MESSAGE_BYTES):
-            started_s = time.monotonic()
+            started_s = self._clock()
             copy = self._kv.copies.read(prefix, some)
             try:
                 if copy and not remote.store(prefix.index, copy, self._local.caches_gpu_results):
@@ -287,7 +281,7 @@ class Copier:
                 self._failed(remote.node, error)
                 return False
             if self.is_computing():
-                self._closed.wait(min(time.monotonic() - started_s, BUSY_S))
+                self._closed.wait(min(self._clock() - started_s, BUSY_S))
         return True
 
     def _survey(self, keys: list[int], kv_bits: int) -> None:
@@ -308,6 +302,7 @@ class Copier:
     ) -> list[RemoteCopies]:
         """Name a conversation to these devices. Those that fail are left out."""
         peers, found = self._local.peers, []
+        within_s = self._limits.copy_reply_deadlines * peers.deadline_s
         for node in nodes:
             if node in self._retry_at_s or self._closed.is_set():
                 continue
@@ -316,7 +311,7 @@ class Copier:
                     peer = peers.take(node)
                     with self._lock:
                         self._connections[node] = peer
-                peer, within_s = self._connections[node], REPLY_DEADLINES * peers.deadline_s
+                peer = self._connections[node]
                 found.append(RemoteCopies(self._kv, peers, peer, path, within_s, idle_s))
                 self._backoff_s.pop(node, None)
             except PeerError as error:
@@ -328,10 +323,10 @@ class Copier:
             if peer := self._connections.pop(node, None):
                 peer.close()
             is_new_path = isinstance(error, Interrupted)
-            pause_s = 0.0 if is_new_path else self._backoff_s.get(node, RETRY_S)
-            self._retry_at_s[node] = time.monotonic() + pause_s
+            pause_s = 0.0 if is_new_path else self._backoff_s.get(node, self._limits.copy_retry_s)
+            self._retry_at_s[node] = self._clock() + pause_s
             if isinstance(error, PeerSlow):
-                self._backoff_s[node] = min(2 * pause_s, RETRY_S_MAX)
+                self._backoff_s[node] = min(2 * pause_s, self._limits.copy_retry_s_max)
 
 
 def _held_twice(by_device: Sequence[ShardSet]) -> ShardSet:

@@ -8,7 +8,6 @@ Both ends first move to the later of their epochs. So a device that has missed a
 pages and copies before it can pass any on.
 """
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, assert_never
 
@@ -129,7 +128,7 @@ class CopyService:
         if [prefix.digest for prefix in self._path] != request.digests:
             raise FrameError("pages that do not follow each other")
         if request.idle_s is not None:
-            kv.copies.touch(self._path, time.monotonic() - request.idle_s)
+            kv.copies.touch(self._path, kv.clock() - request.idle_s)
         on_disk = kv.on_disk if request.disk else kv.copies.readable
         held = [to_bytes(prefix.held | on_disk(prefix)) for prefix in self._path]
         return frames.CopyListing(kv.epoch, native.in_use(), held, to_bytes(self._assigned()))

@@ -10,7 +10,6 @@ fetch's thread is stuck.
 import contextlib
 import logging
 import threading
-import time
 from collections.abc import Sequence
 from queue import Empty, SimpleQueue
 from typing import Final, Protocol
@@ -20,6 +19,7 @@ from coeld.engine.model.kv_cache.copies import PIECE_BYTES, resumable_pages
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.model.kv_cache.page import BlockTable, Copy, Prefix
 from coeld.engine.model.kv_cache.page_format import ShardSet
+from coeld.engine.model.limits import EngineLimits
 from coeld.engine.parallel.kv_copies.copy_session import RemoteCopies
 from coeld.engine.parallel.kv_copies.restore import Restorer
 from coeld.engine.parallel.transport.client import Peers
@@ -28,14 +28,10 @@ from coeld.errors import Interrupted, PeerError, PeerSlow
 from coeld.ids import NodeId
 from coeld.wire.health import DISK_STALL_S, WAIT_S_MAX
 
-START_DEADLINES_MIN: Final = 0.2
-"""However cheap its pages are, a fetch has this share of the call deadline to get going."""
 LISTING_SHARE: Final = 0.25
 LISTING_DEADLINES_MAX: Final = 5
 """A listing is awaited for that share of the time to compute the pages, and at most this many call
 deadlines. It needs no disk, and most find nothing."""
-LEFT_OUT_S: Final = 10.0
-"""A device is not asked for this long after it has missed a deadline."""
 log = logging.getLogger(__name__)
 
 
@@ -61,8 +57,8 @@ class DiskPages:
 class Fetcher:
     """Starts a model's fetches, and remembers which devices are late. It is thread-safe."""
 
-    def __init__(self, kv: KVCache, peers: Peers) -> None:
-        self.kv, self.peers = kv, peers
+    def __init__(self, kv: KVCache, peers: Peers, limits: EngineLimits) -> None:
+        self.kv, self.peers, self.limits = kv, peers, limits
         self._lock = threading.Lock()
         self._left_out_until_s: dict[NodeId, float] = {}
         self._listings: dict[Peer, float] = {}
@@ -80,14 +76,14 @@ class Fetcher:
     def late(self) -> set[NodeId]:
         """Return the devices that are not asked now. One that owes a listing is asked again as soon
         as that arrives."""
-        now_s = time.monotonic()
+        now_s = self.kv.clock()
         with self._lock:
             overdue = {peer.node for peer, due_s in self._listings.items() if due_s <= now_s}
             return overdue | {n for n, until_s in self._left_out_until_s.items() if now_s < until_s}
 
     def leave_out(self, node: NodeId) -> None:
         with self._lock:
-            self._left_out_until_s[node] = time.monotonic() + LEFT_OUT_S
+            self._left_out_until_s[node] = self.kv.clock() + self.limits.fetch_retry_s
 
     def ask(self, node: NodeId, path: list[Prefix], due_s: float) -> RemoteCopies | None:
         """Ask a device what it has of these pages. The caller releases the result's connection."""
@@ -152,19 +148,19 @@ class PageFetch:
         self._connections: list[Peer] = []
         self._reading: PageSource | None = None
         self._ended = False
-        self._started_s = time.monotonic()
+        self._started_s = self._kv.clock()
         self._due_s = self._started_s + self._patience_s(self._cached_pages)
         threading.Thread(target=self._run, args=(nodes,), name="fetch", daemon=True).start()
 
     @property
     def pending(self) -> bool:
         """Return whether it is still worth waiting for."""
-        return not self._ended and time.monotonic() < self._due_s
+        return not self._ended and self._kv.clock() < self._due_s
 
     def close(self) -> None:
         """Stop and unpin, without waiting for the thread."""
         with self._lock:
-            if self._reading and time.monotonic() >= self._due_s:
+            if self._reading and self._kv.clock() >= self._due_s:
                 node = self._reading.node if isinstance(self._reading, RemoteCopies) else None
                 log.info(
                     "cached tokens come too slowly from %s; computing them", node or "the disk"
@@ -180,7 +176,7 @@ class PageFetch:
     def _patience_s(self, found_pages: int) -> float:
         """Return how long to wait for the first of the pages after these."""
         compute_s = (len(self._path) - found_pages) * self._page_s
-        least_s = START_DEADLINES_MIN * self._fetcher.peers.deadline_s
+        least_s = self._fetcher.limits.fetch_start_deadlines * self._fetcher.peers.deadline_s
         return max(least_s, min(compute_s, DISK_STALL_S))
 
     def _listing_due_s(self, found_pages: int) -> float:
@@ -224,7 +220,7 @@ class PageFetch:
                 if found == len(self._path):
                     break
                 due_s = self._listing_due_s(max(found, self._cached_pages))
-                if remote := self._listed.get(timeout=max(0.0, due_s - time.monotonic())):
+                if remote := self._listed.get(timeout=max(0.0, due_s - self._kv.clock())):
                     remotes.append(remote)
         except Empty:
             silent = ", ".join(sorted({*nodes} - {remote.node for remote in remotes}))
@@ -278,7 +274,7 @@ class PageFetch:
             for source in sources:
                 for some in fmt.split(lacking & source.held[prefix.index], PIECE_BYTES):
                     left_s -= fmt.packed_bytes(some) * byte_s
-                    self._due_s = min(end_s - max(0.0, left_s), time.monotonic() + stall_s)
+                    self._due_s = min(end_s - max(0.0, left_s), self._kv.clock() + stall_s)
                     if not self._take(source, prefix, some):
                         break
                     lacking &= ~some

@@ -4,7 +4,6 @@ A standby restores the copies that it has in memory when it opens a sequence. Co
 anywhere else come through coeld.engine.parallel.kv_copies.fetcher.
 """
 
-import time
 from collections.abc import Sequence
 
 from coeld.engine.model.kv_cache.copies import resumable_pages, state_pages
@@ -19,7 +18,7 @@ class Restorer:
     def __init__(self, kv: KVCache, opened: BlockTable, keys: list[int]) -> None:
         self._kv, self._keys, self._share = kv, keys, opened.share
         self.path = kv.copies.path_of(opened.share.format, keys)
-        kv.copies.touch(self.path, time.monotonic())
+        kv.copies.touch(self.path, kv.clock())
         self._table = kv.pin_pages(opened, keys)
 
     def available(self) -> list[ShardSet]:

@@ -3,6 +3,7 @@
 import threading
 import time
 
+from coeld.engine.model.limits import Clock
 from coeld.errors import NotCovered
 from coeld.wire.routes import RouteTable
 
@@ -10,12 +11,14 @@ from coeld.wire.routes import RouteTable
 class RouteBoard:
     """Holds the current route table, and lets threads wait for a change."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock = time.monotonic) -> None:
+        self.clock = clock
+        """The scheduler times its passes and its waits by this."""
         self._changed = threading.Condition()
         self.version = 0
         self.table: RouteTable | None = None
         self.progressed_s = 0.0
-        """The swarm last got further with loading the model at this time (time.monotonic)."""
+        """The swarm last got further with loading the model at this time."""
 
     def pin(self, table: RouteTable) -> None:
         with self._changed:
@@ -23,7 +26,7 @@ class RouteBoard:
             self._bump()
 
     def progressed(self) -> None:
-        self.progressed_s = time.monotonic()
+        self.progressed_s = self.clock()
         self.nudge()
 
     def nudge(self) -> None:

@@ -78,8 +78,10 @@ class Peers:
         deadline_s: float,
         paths: Paths | None = None,
         health: HealthTable | None = None,
+        board: RouteBoard | None = None,
     ) -> None:
-        self.introduction, self.deadline_s, self.board = introduction, deadline_s, RouteBoard()
+        self.introduction, self.deadline_s = introduction, deadline_s
+        self.board = board or RouteBoard()
         self.paths = paths or Paths()
         self.health = health or HealthTable(introduction.node, deadline_s, time.monotonic)
         self.stats = defaultdict[NodeId, PeerStats](PeerStats)

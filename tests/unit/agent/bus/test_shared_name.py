@@ -12,7 +12,7 @@ from coeld.settings.api import ApiSettings
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.perception.gossiping import Perception
 from coeld.wire.status_network import NetworkStatus
-from tests.fakes.bus import eventually
+from lab.waiting import until_async
 
 
 class Responder:
@@ -40,8 +40,8 @@ def test_a_locked_out_device_gives_up_the_name(tmp_path: Path, monkeypatch) -> N
 
     async def scenario() -> None:
         name.observe("ready", NetworkStatus(), is_split=False)
-        await eventually(lambda: responder.name == "coeld.local.")
+        await until_async(lambda: responder.name == "coeld.local.")
         name.observe("degraded", NetworkStatus(excluded_by="attic"), is_split=False)
-        await eventually(lambda: not responder.name)
+        await until_async(lambda: not responder.name)
 
     asyncio.run(run_until(scenario(), name._follow(responder, "192.0.2.7")))

@@ -22,6 +22,7 @@ from coeld.wire.ipc.events import OpenFailed, Pausing, Pong
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.options import ENGINE_COMMAND
 from coeld.wire.requests import GenerationRequest, TextDelta
+from lab.waiting import until_async
 from tests.harness.engine import calibration
 from tests.harness.engine_options import FAKE, HELLO, OPTIONS
 
@@ -118,6 +119,7 @@ def test_a_real_engine_that_hangs_in_an_answer_is_replaced(tiny_store, monkeypat
     assert "memory ran out" not in caplog.text
 
 
+@pytest.mark.timing
 def test_an_engine_that_has_said_that_it_pauses_is_not_taken_for_hung(
     tiny_store, monkeypatch
 ) -> None:
@@ -128,8 +130,7 @@ def test_an_engine_that_has_said_that_it_pauses_is_not_taken_for_hung(
             swarm.engine._handle(Pausing(begins=True))
             swarm.engine._handle(Pong())  # to a ping of before
             os.kill(swarm.engine.pid, signal.SIGSTOP)
-            while swarm.engine.load_progress[1] < 2 * DISK_STALL_S:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+            await until_async(lambda: swarm.engine.load_progress[1] >= 2 * DISK_STALL_S)
             os.kill(swarm.engine.pid, signal.SIGCONT)
             assert (await swarm.ask())[0] == 1
             assert swarm.engine.restarts == 0
@@ -137,6 +138,7 @@ def test_an_engine_that_has_said_that_it_pauses_is_not_taken_for_hung(
     asyncio.run(main())
 
 
+@pytest.mark.timing
 def test_while_the_agent_itself_is_late_no_engine_is_taken_for_hung(
     tiny_store, monkeypatch
 ) -> None:

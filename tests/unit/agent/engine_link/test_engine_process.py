@@ -18,6 +18,7 @@ from coeld.ids import NodeId
 from coeld.wire.ipc.events import Pong
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.records import MeasuredLink
+from lab.waiting import until_async
 from tests.harness.engine_options import OPTIONS
 
 PREAMBLE = """
@@ -151,10 +152,9 @@ def test_a_first_engine_that_was_killed_is_followed_by_another() -> None:
     async def scenario() -> int:
         code = "import os, signal; os.kill(os.getpid(), signal.SIGKILL)"
         link = EngineClient(OPTIONS, lambda _event: None, command(code))
-        async with asyncio.timeout(20), asyncio.TaskGroup() as group:
+        async with asyncio.TaskGroup() as group:
             running = group.create_task(link.run())
-            while link.restarts < 2:  # noqa: ASYNC110 - a counter, it tells nobody
-                await asyncio.sleep(0.01)
+            await until_async(lambda: link.restarts >= 2)
             running.cancel()
         return link.restarts
 

@@ -13,7 +13,7 @@ from coeld.agent.shared_state.replica import Replica
 from coeld.swarm.update.key_changes import with_removal
 from coeld.trust.swarm_key import new_key
 from coeld.wire.demand import Alias
-from tests.fakes.bus import eventually
+from lab.waiting import until_async
 from tests.harness.joining import Device, Home, minted, united
 
 
@@ -66,7 +66,7 @@ def test_a_removal_that_only_one_device_has_saved_completes_after_a_restart(run)
         await united(b.start(), c.start())
         late = await c.api_keys.add("made after the removal")
         await united(a.start(), b)
-        await eventually(lambda: c.network().excluded_by)
+        await until_async(lambda: c.network().excluded_by)
         assert [(d.api_keys.opens(key), d.api_keys.opens(late)) for d in devices] == [
             (True, False), (True, False), (False, False)
         ]  # fmt: skip
@@ -83,7 +83,7 @@ def test_a_member_that_was_locked_out_invites_nobody_and_can_join_again(run) -> 
         await c.stop()
         assert (await a.post("/remove", device="b", gone=True, yes=True))["locked_out"] == ["c"]
         b.start(), c.start()
-        await eventually(lambda: all(d.network().excluded_by == "a" for d in (b, c)))
+        await until_async(lambda: all(d.network().excluded_by == "a" for d in (b, c)))
         assert len({a.key, b.key, c.key}) == 3
         for path in ("/invite", "/tokens/create", "/remove"):
             assert "Run this command on a" in (await c.post(path, device="a"))["error"]["message"]
@@ -114,7 +114,7 @@ def test_a_member_that_cannot_save_the_key_is_named_and_stays(run, monkeypatch) 
         assert b.start().key != a.key
         await united(a, b)
         monkeypatch.setattr(state_files, "write", write)
-        await eventually(lambda: Replica(b.folder).key.key == a.key)
+        await until_async(lambda: Replica(b.folder).key.key == a.key)
 
     run(scenario)
 
@@ -193,7 +193,7 @@ def test_joining_a_member_that_missed_a_revocation_does_not_undo_it(run) -> None
         await b.stop()
         await a.api_keys.remove("app")
         await a.post("/leave")
-        await eventually(lambda: a.record is None)
+        await until_async(lambda: a.record is None)
         await a.post("/join", token=(await minted(b.start())).text)
         await united(a, b)
         assert not any(device.api_keys.opens(key) for device in (a, b))

@@ -15,7 +15,7 @@ from coeld.errors import BadRequest
 from coeld.host.disk_threads import flush_state_writes
 from coeld.trust import swarm_key
 from coeld.trust.join_token import Token, new_token
-from tests.fakes.bus import eventually
+from lab.waiting import until_async
 from tests.harness.joining import HOST, Device, Home, minted, united
 
 
@@ -128,10 +128,10 @@ def test_any_member_admits_lists_and_revokes(run) -> None:
         listed = (await second.post("/tokens/list"))["tokens"]
         assert {each["id"]: each["state"] for each in listed}[token.id] == "revoked"
         first.start()  # it has missed the revocation
-        await eventually(lambda: first.members.key.token(token.id).state == "revoked")
-        await eventually(lambda: not first.advice)
+        await until_async(lambda: first.members.key.token(token.id).state == "revoked")
+        await until_async(lambda: not first.advice)
         late = house.device("late").start(token=token.text)
-        await eventually(lambda: "is revoked" in late.advice)
+        await until_async(lambda: "is revoked" in late.advice)
         assert late.key is None
 
     run(scenario)
@@ -149,7 +149,7 @@ def test_a_removed_device_is_not_readmitted_even_with_a_wiped_state(run) -> None
         await united(first, second)
         await first.stop()
         wiped.start(**settings)
-        await eventually(lambda: "revoked" in wiped.advice)
+        await until_async(lambda: "revoked" in wiped.advice)
         assert stolen.network().excluded_by == "first"
         assert wiped.key is None
         assert stolen.key != second.key
@@ -164,7 +164,7 @@ def test_a_device_that_has_left_returns_only_when_told(run) -> None:
         assert first.members.roster.members == []
         await second.stop()
         second.start(token=token.text)
-        await eventually(lambda: "has left" in second.advice)
+        await until_async(lambda: "has left" in second.advice)
         assert second.key is None
         for _ in range(2):
             assert await second.post("/join", token=token.text) == {"swarm": "home"}
@@ -181,9 +181,9 @@ def test_a_device_waits_for_its_token_file_and_for_a_member(run, monkeypatch) ->
         token = await minted(first)
         await first.stop()
         second = house.device("second").start(token_file=str(path))
-        await eventually(lambda: "cannot be read" in second.advice)
+        await until_async(lambda: "cannot be read" in second.advice)
         path.write_text(token.text)
-        await eventually(lambda: "no member" in second.advice)
+        await until_async(lambda: "no member" in second.advice)
         assert second.key is None  # a token of a running swarm founds none
         await united(first.start(), second)
         assert second.advice == ""
@@ -198,7 +198,7 @@ def test_an_expired_token_founds_nothing_and_a_member_keeps_its_key(run) -> None
         member, new = house.device("member"), house.device("new").start(token=token.text)
         key = found(member, token)
         await united(member.start(token=token.text))
-        await eventually(lambda: "is expired" in new.advice)
+        await until_async(lambda: "is expired" in new.advice)
         assert (member.key, member.advice, new.key) == (key, "", None)
 
     run(scenario)

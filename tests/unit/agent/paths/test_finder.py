@@ -18,7 +18,7 @@ from coeld.host.async_tcp import connect
 from coeld.trust.listener import SwarmListener
 from coeld.wire.records import DeviceRecord
 from lab.engines.trusted import member, swarm
-from tests.fakes.bus import eventually
+from lab.waiting import until_async
 from tests.harness.swarm_status import typed
 
 
@@ -86,13 +86,13 @@ def test_one_hint_connects_both_ways_and_a_dead_path_is_replaced(make) -> None:
         a, b = make("a", "127.0.0.1"), make("b", "127.0.0.2", "127.0.0.3")
         async with running(a, b):
             a.finder.hint(b.node, b.addresses[0])
-            await eventually(lambda: a.path_to(b).get("reaches_us") and b.path_to(a))
-            await eventually(lambda: all(p.works for p in a.finder._peers[b.node]._paths))
+            await until_async(lambda: a.path_to(b).get("reaches_us") and b.path_to(a))
+            await until_async(lambda: all(p.works for p in a.finder._peers[b.node]._paths))
             used, epoch = a.finder.table()[b.node].address, b.finder.table()[a.node].epoch
             await b.unplug(b.addresses.index(used))
             a.finder.doubt(b.node)
-            await eventually(lambda: a.finder.table()[b.node].address != used)
-            await eventually(lambda: b.finder.table()[a.node].epoch > epoch)  # it is told
+            await until_async(lambda: a.finder.table()[b.node].address != used)
+            await until_async(lambda: b.finder.table()[a.node].epoch > epoch)  # it is told
             assert (a.path_to(b)["changes"], b.path_to(a)["changes"]) == (1, 0)
             assert a.advice() == b.advice() == []
 
@@ -108,7 +108,7 @@ def test_the_certificate_says_who_answers_and_doctor_lists_what_was_tried(make) 
             for other in (a, b, c):
                 a.finder.hint(b.node, other.addresses[0])
             a.finder.hint(stranger.node, stranger.addresses[0])
-            await eventually(lambda: len(a.advice()) == 2)
+            await until_async(lambda: len(a.advice()) == 2)
             (text,) = [each for each in a.advice() if each.startswith(b.node)]
             assert text.count("another device answers there") == 2
             assert f"127.0.0.1:{b.addresses[0][1]} by lo: connection refused" in text
@@ -132,7 +132,7 @@ def test_both_ends_of_a_path_that_works_one_way_name_the_firewall(make, monkeypa
         async with running(a, b):
             await a.unplug(0)
             a.finder.hint(b.node, b.addresses[0])
-            await eventually(lambda: a.advice() and b.advice())
+            await until_async(lambda: a.advice() and b.advice())
             assert a.advice()[0].startswith("b answers, but cannot reach this device. Let this")
             assert b.advice()[0].startswith("a cannot be reached (127.0.0.1:")
             assert "network.announce" in b.advice()[0]
@@ -146,7 +146,7 @@ def test_a_device_behind_a_router_is_tried_where_its_connections_come_from(make)
         b.announced = [("127.0.0.9", b.addresses[0][1])]
         async with running(a, b):
             b.finder.hint(a.node, a.addresses[0])
-            await eventually(lambda: a.path_to(b).get("address"))
+            await until_async(lambda: a.path_to(b).get("address"))
 
     uvloop.run(main())
 
@@ -157,7 +157,7 @@ def test_a_host_name_is_resolved(make) -> None:
         b.announced = [("localhost", b.addresses[0][1])]
         async with running(a, b):
             a.finder.hint(b.node, b.announced[0])
-            await eventually(lambda: a.path_to(b).get("address"))
+            await until_async(lambda: a.path_to(b).get("address"))
 
     uvloop.run(main())
 

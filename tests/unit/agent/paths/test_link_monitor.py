@@ -18,7 +18,7 @@ from coeld.trust import BURST
 from coeld.trust.listener import SwarmListener
 from coeld.wire.records import LINKS_MAX
 from lab.engines.trusted import member, swarm
-from tests.fakes.bus import eventually
+from lab.waiting import until_async
 from tests.harness.links import monitoring, record
 
 HOST = "127.0.0.1"
@@ -78,7 +78,7 @@ def test_a_known_link_is_not_probed_while_either_end_loads(tmp_path, here, monke
             samples = monitor._links[ends[1].origin].meter._rtts_us
             assert len(samples) == SURE
             monitor.observe((record(0), record(1, there, claimed=1, serving=b"\x04")))
-            await eventually(lambda: len(samples) >= RECENT)
+            await until_async(lambda: len(samples) >= RECENT)
 
     uvloop.run(main())
 

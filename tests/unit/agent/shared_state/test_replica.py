@@ -28,6 +28,7 @@ from coeld.swarm.update.replication import with_revoked
 from coeld.trust.swarm_key import new_key
 from coeld.wire.defaults import Defaults
 from coeld.wire.shared_table import local_key_row
+from lab.waiting import WAIT_S
 from tests.harness.damage import files_in
 
 SAMPLE = Path(__file__).parents[3] / "samples/swarm-2"
@@ -128,7 +129,7 @@ def test_what_arrives_while_a_command_waits_for_the_disk_holds_at_once_and_both_
 
     def stalled(*arguments) -> None:
         began.set()
-        assert disk.wait(20)
+        assert disk.wait(WAIT_S)
         write(*arguments)
 
     async def main() -> None:

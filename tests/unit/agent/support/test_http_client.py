@@ -90,6 +90,7 @@ def test_a_response_that_was_not_read_does_not_leak_into_the_next(tmp_path) -> N
     uvloop.run(main())
 
 
+@pytest.mark.timing
 def test_a_slow_body_may_take_longer_than_the_time_limit_while_it_progresses(
     tmp_path, monkeypatch
 ) -> None:

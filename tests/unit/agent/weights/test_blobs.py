@@ -17,7 +17,7 @@ from coeld.agent.weights.rate import Rate
 from coeld.errors import FetchFailed
 from coeld.store.manifest import Manifest, parse_manifest
 from coeld.store.store import Store
-from tests.fakes.bus import eventually
+from lab.waiting import WAIT_S, until_async
 from tests.harness.weight_sync import complete, holding, right
 
 NO_LIMIT = Rate(0)
@@ -188,6 +188,7 @@ def test_wrong_beginnings_of_many_blobs_are_not_held_against_who_continues_them(
 
 @pytest.mark.parametrize("how", BAD)
 @pytest.mark.usefixtures("impatient")
+@pytest.mark.timing
 def test_a_bad_holder_beside_a_good_one_does_no_harm(how, tiny_store, tiny, empty) -> None:
     SIZES.update({ref.sha256: ref.bytes for ref in tiny.blobs()})
 
@@ -239,7 +240,7 @@ def test_strangers_who_say_nothing_do_not_keep_others_out(tiny_store, tiny, monk
             opened[0][1].write(b"GET / HT")
             assert (await fetch_manifest(tiny.hash, [holder], "", parse_manifest)).hash == tiny.hash
             for reader, writer in opened:
-                assert await asyncio.wait_for(reader.read(), 5) == b""
+                assert await asyncio.wait_for(reader.read(), WAIT_S) == b""
                 writer.close()
 
     asyncio.run(main())
@@ -406,7 +407,7 @@ def test_a_blob_is_not_read_on_for_a_caller_that_has_hung_up(empty) -> None:
                 await connection.request(f"/blobs/{ref.sha256}", ref.bytes)
                 await connection.read(1)
                 assert is_open()
-            await eventually(lambda: not is_open())
+            await until_async(lambda: not is_open())
             return server.rate.taken_bytes
 
     assert asyncio.run(main()) < ref.bytes / 2

@@ -44,7 +44,7 @@ def test_an_engine_also_reports_work_for_another_device(tiny_store, tiny) -> Non
     asked, helper, lots = NodeId("a" * 16), NodeId("b" * 16), tiny.demand().lots()
     engines = swarm_of(tiny_store.root, tiny, {asked: lots[::2], helper: lots[1::2]})
     try:
-        assert engines[helper].stats_when(bool)["idle_s"] is None
+        assert engines[helper].stats()["idle_s"] is None
         engines[asked].answer("one")
         for engine in engines.values():
             assert engine.stats_when(lambda stats: stats["idle_s"])["idle_s"] > 0

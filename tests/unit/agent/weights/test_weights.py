@@ -17,7 +17,7 @@ from coeld.store.store import Store
 from coeld.swarm.events import LoadFailed
 from coeld.swarm.update.disk import Wanted
 from coeld.wire.ipc import commands, events
-from tests.fakes.bus import eventually
+from lab.waiting import WAIT_S, until_async
 from tests.harness.weight_sync import LOTS, Device, complete, holding, with_trunk
 
 
@@ -46,12 +46,12 @@ def test_no_manifest_is_parsed_or_saved_in_the_loop(tmp_path, tiny_store, tiny, 
     client = ModelClient(0, device.store, orders.append, device.events.append)
 
     async def opens(count: int) -> None:
-        await eventually(lambda: [*map(type, orders)].count(commands.OpenSlot) == count)
+        await until_async(lambda: [*map(type, orders)].count(commands.OpenSlot) == count)
 
     async def main() -> None:
         client.engine_started(("", 0))
         client.assign("tiny")
-        async with holding(tiny_store) as (holder, _server), asyncio.timeout(20):
+        async with holding(tiny_store) as (holder, _server), asyncio.timeout(WAIT_S):
             device.holders = [(tiny.release, holder)]
             await run_until(opens(1), device.weights.run(lambda: None, client.open_if_there))
         client.handle(events.SlotOpened(0, "tiny", tiny.hash, 64))
@@ -320,7 +320,7 @@ def test_the_loop_runs_during_a_deletion_and_does_not_load_what_is_being_deleted
         def slow_delete(names) -> None:
             if not ordered.is_set():
                 loop.call_soon_threadsafe(order_the_copy)
-                assert ordered.wait(10)
+                assert ordered.wait(WAIT_S)
             delete(names)
 
         monkeypatch.setattr(device.store, "delete", slow_delete)

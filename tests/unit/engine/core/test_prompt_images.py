@@ -15,7 +15,7 @@ from coeld.engine.core.sampler import Sampler
 from coeld.engine.model.batch import ImageSpan
 from coeld.errors import ModelError
 from coeld.store.store import Store
-from lab.engines.span_devices import CHAIN, A, B, C, D, Device, copied, gathered, routed
+from lab.engines.span_devices import CHAIN, A, B, C, D, Device, drain, gathered, routed
 from lab.models.importing import import_file
 from lab.models.tiny_configs import HIDDEN
 from lab.models.tiny_hybrids import golden_tokens, write_hybrid
@@ -140,7 +140,7 @@ def test_several_devices_give_the_same_tokens_if_one_fails(make, family, way, co
     images = Images(family)
     request = leader.until(images.submit(leader), 4)
     assert leader.calls()[B]
-    assert copied(*devices)
+    drain(*devices)
     devices[1].server.close()
     computed.clear()
     leader.finish()

@@ -4,7 +4,6 @@ import gc
 import socket
 import weakref
 from contextlib import suppress
-from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -29,8 +28,9 @@ from lab.engines.span_devices import (
 
 
 def meanwhile(device: Device, happens) -> None:
-    """Each time that it waits for news."""
-    device.model.board.wait = lambda *_: happens()
+    """Each time that it waits for news, a second passes."""
+    board = device.model.board
+    board.wait = lambda *_: (board.clock.advance(1), happens())
 
 
 def impatient(device: Device) -> None:
@@ -59,21 +59,20 @@ def test_loading_the_experts_here_ends_the_wait(lacking, expected) -> None:
 
 @pytest.mark.parametrize(("moves_s", "ends_s"), [(0, 2), (3, 5), (99, 2 * recovery.PATIENCES_MAX)])
 def test_the_wait_begins_anew_whenever_the_swarm_comes_further_and_has_an_end(
-    lacking, monkeypatch, moves_s: int, ends_s: int
+    lacking, moves_s: int, ends_s: int
 ) -> None:
-    clock = SimpleNamespace(waited_s=0, monotonic=lambda: 1e9 + clock.waited_s)
-    for module in ("engine.core.scheduler", "engine.parallel.transport.board"):
-        monkeypatch.setattr(f"coeld.{module}.time", clock)
+    waited_s = 0
 
     def a_second_passes() -> None:
-        clock.waited_s += 1
-        if clock.waited_s <= moves_s:
+        nonlocal waited_s
+        waited_s += 1
+        if waited_s <= moves_s:
             lacking.model.board.progressed()
 
     meanwhile(lacking, a_second_passes)
     with pytest.raises(NotCovered, match="could not be reached"):
         lacking.answer()
-    assert clock.waited_s == ends_s
+    assert waited_s == ends_s
 
 
 def test_an_uncovered_layer_fails_with_the_missing_bytes(lacking) -> None:
@@ -141,7 +140,6 @@ def test_replays_may_take_any_time_but_not_fail_for_ever(device, monkeypatch, ti
             raise Interrupted(f"fault {left.pop()}")
         return forward(self, batch, *more)
 
-    monkeypatch.setattr(scheduler, "CHUNK_S", 0.0)
     monkeypatch.setattr(Rank, "forward", failing)
     if times > recovery.SETBACKS_MAX:
         with pytest.raises(NotCovered, match=r"one after the other \(fault 0"):
@@ -180,10 +178,9 @@ def test_errors_do_not_keep_dropped_experts_in_memory(replicated, monkeypatch, f
         gc.enable()
 
 
-def test_a_prefill_keeps_its_group_while_a_rank_loads_experts(device, monkeypatch) -> None:
+def test_a_prefill_keeps_its_group_while_a_rank_loads_experts(device) -> None:
     asked, owner = device(A, lots=LOTS[2:]), device(B)
     gathered([asked, owner])
-    monkeypatch.setattr(scheduler, "CHUNK_S", 0.0)
     request = asked.submit(prompt=[7] * 600)
     asked.scheduler.turn()
     pipeline = asked.scheduler.pipeline

@@ -6,14 +6,16 @@ from random import Random
 import numpy as np
 import pytest
 
-from coeld.engine.core import batching, scheduler
+from coeld.engine.core import batching
 from coeld.engine.core.batching import MIXED_CHUNK_TOKENS
 from coeld.engine.core.pass_times import PassTimes
 from coeld.engine.core.request import Request
 from coeld.engine.core.sampler import Sampler, Sampling
+from coeld.engine.model.limits import EngineLimits
 from coeld.engine.parallel.pipeline import Pipeline
 from coeld.engine.serving.bench.measure import TokenCollector, finish, logits_of
 from coeld.sizing.facts import CHUNK_TOKENS
+from lab.engines.clocks import PASS_S, TOKEN_S
 from lab.engines.span_devices import CHAIN, PROMPT, A, B, C, D, gathered, random_tokens, routed
 from tests.harness.logits import Recording
 
@@ -22,7 +24,6 @@ from tests.harness.logits import Recording
 def batches(monkeypatch) -> list:
     """All that are submitted."""
     seen, submit = [], Pipeline.submit
-    monkeypatch.setattr(scheduler, "CHUNK_S", 0.0)
     monkeypatch.setattr(
         Pipeline, "submit", lambda p, b, *more: seen.append(b) or submit(p, b, *more)
     )
@@ -77,6 +78,11 @@ def test_a_short_prompt_overtakes_a_long_one_which_then_runs_in_small_chunks(
     assert [each.processed_tokens for each in read] == [0, 128, 192, 256, 384, 500]
     first, *middle, last = (each.remaining_s for each in read)
     assert (first, min(middle) > 0, last) == (None, True, 0)
+
+
+def test_chunks_grow_to_the_whole_pages_that_fit_their_time(device, batches) -> None:
+    device(A, limits=EngineLimits(chunk_s=300 * TOKEN_S)).ask(1, [7] * 500)
+    assert sizes(batches) == [[CHUNK_TOKENS], [256], [116]]
 
 
 def test_shorter_prompts_that_keep_coming_do_not_starve_a_long_one(device, monkeypatch) -> None:
@@ -170,7 +176,7 @@ def test_the_time_per_token_is_measured_on_a_single_request(device) -> None:
     assert asked.scheduler.token_s == 0
     other.cancelled.set()
     asked.finish()
-    assert asked.scheduler.token_s > 0
+    assert asked.scheduler.token_s == pytest.approx(PASS_S + TOKEN_S)
 
 
 @pytest.mark.parametrize("sampling", [Sampling(), Sampling(0.3, top_k=3, seed=1)])
@@ -180,7 +186,6 @@ def test_speculation_gives_the_same_tokens_in_fewer_passes(device, batches, samp
     expected = plain.ask(100, prompt, sampler=Sampler(sampling)).listener.tokens
     batches.clear()
     drafting.scheduler.speculate = True
-    drafting.scheduler.times.record = lambda *_measured: None
     request = drafting.ask(100, prompt, sampler=Sampler(sampling), cache_prompt=True)
     assert request.listener.tokens == expected
     assert 0 < request.stats.accepted_tokens <= request.stats.drafted_tokens

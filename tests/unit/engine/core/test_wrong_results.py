@@ -1,7 +1,6 @@
 """A device that miscomputes leads to the right answer or to an error, never to other text."""
 
 import itertools
-import time
 from random import Random
 
 import numpy as np
@@ -22,11 +21,11 @@ from lab.engines.span_devices import (
     B,
     C,
     D,
+    drain,
     gathered,
     random_tokens,
     routed,
 )
-from tests.harness.cached_turns import rested
 
 
 def corrupt(device, method: str, change, times: float = np.inf) -> None:
@@ -170,9 +169,9 @@ def test_a_relapse_discards_only_the_pages_since_the_return(device, culprit, see
     asked, prompt = devices[0], random_tokens(rng, rng.randint(200, 230))
     expected = asked.answer(prompt=prompt)
     asked.ask(1, prompt[:128], cache_prompt=True)
-    assert rested(*devices)
+    drain(*devices)
     for each in devices:
-        each.model.kv.returns.note(C, time.monotonic() + epochs.RETURN_MARGIN_S)
+        each.model.kv.returns.note(C, each.model.kv.clock() + epochs.RETURN_MARGIN_S)
     for each in devices:
         corrupt(each, "embed", np.negative, times=1)
     request = asked.until(asked.submit(prompt=prompt, cache_prompt=True), 1)

@@ -4,15 +4,15 @@ from contextlib import closing
 
 import pytest
 
-from coeld.engine.model import activity
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.wire.routes import RouteTable
 from lab.engines.layouts import Span, layout_of
-from lab.engines.span_devices import CHAIN, LOTS, A, B, C, D, becomes, gathered, routed
+from lab.engines.span_devices import CHAIN, LOTS, A, B, C, D, gathered, routed
 from lab.models.importing import import_file, linked
 from lab.models.tiny_encoders import write_encoder
 from lab.models.tiny_hybrids import write_hybrid
+from lab.waiting import until
 from tests.harness.chat_models import REWRITING, passage
 from tests.harness.engine import NODE, Engine
 
@@ -21,8 +21,7 @@ LAYOUTS = {"pipeline": CHAIN, "group": (), "remote group": (Span(A, 0, 1), Span(
 
 
 @pytest.fixture(params=LAYOUTS)
-def swarm(request, device, monkeypatch):
-    monkeypatch.setattr(activity, "QUIET_S", 1e6)
+def swarm(request, device):
     devices, route = [device(node) for node in (A, B, C)], LAYOUTS[request.param]
     return routed(devices, route) if route else gathered(devices)
 
@@ -48,7 +47,7 @@ def test_a_member_is_busy_for_as_long_as_it_has_a_part_in_a_request(swarm) -> No
     refused = others[0].ask(1, optional=True)
     assert (refused.cancelled.is_set(), refused.reached) == (True, 0)
     asked.finish()
-    assert becomes(lambda: not any(each.model.local.activity.busy for each in others))
+    until(lambda: not any(each.model.local.activity.busy for each in others))
 
 
 @pytest.fixture
@@ -77,7 +76,7 @@ def stall_prefetch(engine: Engine, store: Store) -> None:
     ]
     engine.answer("r", prompt=None, messages=history, effort="none", cache_prompt=True)
     engine.say("drop", lots=lots)
-    assert becomes(lambda: not engine.stats_when(bool)["lots"])
+    until(lambda: not engine.stats()["lots"])
     engine.say("load", lots=LOTS, form=2, slot=1)
     assert engine.hear("done", "error")["ev"] == "done"
 
@@ -98,8 +97,8 @@ def test_a_prefetch_yields_to_other_models_and_members_and_returns(store, tiny, 
             engine.hear("vectors_done")
 
         def prefetches() -> int:
-            return engine.stats_when(bool)["requests"]
+            return engine.stats()["requests"]
 
         for request in other_model, embedding, member.ask:
-            assert becomes(prefetches), f"it has not begun before {request.__name__}"
-            assert becomes(lambda ask=request: (ask(), not prefetches())[1]), request.__name__
+            until(prefetches, f"it has not begun before {request.__name__}")
+            until(lambda ask=request: (ask(), not prefetches())[1], request.__name__)

@@ -2,7 +2,6 @@
 
 import os
 import threading
-import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 
@@ -13,9 +12,10 @@ from coeld.engine.model.weights import NICENESS, side_by_side
 from coeld.engine.serving.bench.measure import TokenCollector, logits_of
 from coeld.engine.serving.open_model import FLOWING_S, OpenModel
 from coeld.ids import Lot
+from lab.engines.span_devices import A
+from lab.waiting import WAIT_S
 
 PROMPT, TOKENS = list(range(5, 14)), 30
-WAIT_S = 30
 
 
 class Gate:
@@ -30,10 +30,8 @@ class Gate:
 
 
 @pytest.fixture
-def model(tiny, tiny_store) -> OpenModel:
-    model = OpenModel(tiny, tiny_store)
-    model.hold_everything()
-    return model
+def model(device) -> OpenModel:
+    return device(A).model
 
 
 @pytest.fixture
@@ -95,7 +93,7 @@ def test_a_pass_that_is_the_last_to_hold_a_lot_does_not_wait_for_the_disk(
         threads.submit(experts.load, [Lot(2, 0)])
         assert gate.reached.wait(WAIT_S)
         try:
-            threads.submit(of_a_pass.clear).result(5)
+            threads.submit(of_a_pass.clear).result(WAIT_S)
         finally:
             gate.opened.set()
 
@@ -136,10 +134,9 @@ def test_loading_gives_way_while_tokens_flow(model) -> None:
     assert os.getpriority(os.PRIO_PROCESS, threading.get_native_id()) == own
 
 
-def test_a_request_that_waits_is_no_reason_to_give_way(model, monkeypatch) -> None:
+def test_a_request_that_waits_is_no_reason_to_give_way(model) -> None:
     start(model)
     model.scheduler.turn()
     assert model.is_answering()
-    later = time.monotonic() + FLOWING_S
-    monkeypatch.setattr("coeld.engine.serving.open_model.time.monotonic", lambda: later)
+    model.board.clock.advance(FLOWING_S)
     assert not model.is_answering()

@@ -4,6 +4,7 @@ import pytest
 
 from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.transport.server import PeerServer
+from lab.waiting import WAIT_S
 from tests.harness.peer_ends import CALLER, HIDDEN, SERVER, Multiplying, introduction
 
 
@@ -17,6 +18,6 @@ def server():
 
 @pytest.fixture
 def pool():
-    made = Peers(introduction(CALLER), 1.0)
+    made = Peers(introduction(CALLER), WAIT_S)
     yield made
     made.close()

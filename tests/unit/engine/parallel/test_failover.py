@@ -20,10 +20,9 @@ from lab.engines.span_devices import (
     B,
     C,
     D,
-    copied,
+    drain,
     following,
     gathered,
-    released,
     routed,
     table,
 )
@@ -44,7 +43,7 @@ def test_the_first_failed_call_switches_to_the_standby(device, expected, route, 
     assert (request.listener.tokens, len(request.stalls.durations_s)) == (expected, 1)
     assert [*asked.scheduler.router.avoided] == [node]
     assert [failed for each in devices for failed in each.failed] == [node]
-    assert released(*devices)
+    drain(*devices)
 
 
 def test_the_cause_of_a_failed_pass_is_logged_once_until_one_succeeds(device, caplog) -> None:
@@ -67,7 +66,7 @@ def test_two_devices_fail(device, expected, route, between: int) -> None:
         asked.until(request, request.generated + between)
     asked.finish()
     assert (request.listener.tokens, {*asked.scheduler.router.avoided}) == (expected, {B, C})
-    assert released(asked)
+    drain(asked)
 
 
 def test_no_rank_reads_from_disk_what_another_has_in_memory(device, expected) -> None:
@@ -93,7 +92,7 @@ def test_the_block_of_a_rank_is_divided_among_cold_standbys(device) -> None:
         each.model.load(lots_of(block, EXPERTS), LotForm.COLD)
     asked, prompt = following(devices, replace(routes, layout=layout))[0], range(5, 69)
     request = asked.until(asked.submit(prompt=prompt), 4)
-    assert copied(*devices)
+    drain(*devices)
     assert not any(each.model.offloader.meter.total.misses for each in devices)
     devices[1].server.close()
     devices[0].finish()
@@ -129,7 +128,7 @@ def test_a_block_without_a_standby_ends_the_request_with_an_error(device) -> Non
     asked.scheduler.patience_s = 0
     with pytest.raises(NotCovered, match="could not be reached"):
         asked.finish()
-    assert released(asked)
+    drain(asked)
 
 
 @pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)
@@ -146,7 +145,7 @@ def test_a_device_that_returns_gets_its_block_back_in_mid_answer(device, expecte
     assert devices[1].model.kv.pinned_bytes()
     asked.finish()
     assert (request.listener.tokens, len(request.stalls.durations_s)) == (expected, 1)
-    assert released(*devices)
+    drain(*devices)
 
 
 def test_a_rank_that_diverges_in_another_devices_group_is_avoided(device, expected) -> None:

@@ -10,17 +10,8 @@ from msgspec.structs import replace
 from coeld.engine.parallel.incoming import IncomingCalls
 from coeld.sizing.lot_sets import LotForm
 from lab.engines.layouts import Span
-from lab.engines.span_devices import (
-    DEADLINE_S,
-    HIGH,
-    LAYERS,
-    LOW,
-    A,
-    B,
-    becomes,
-    following,
-    table,
-)
+from lab.engines.span_devices import DEADLINE_S, HIGH, LAYERS, LOW, A, B, following, table
+from lab.waiting import until
 from tests.harness.engine import swarm_with_table
 
 CALL_DEADLINE_S = 0.2
@@ -54,6 +45,7 @@ def pair(device, grouped: bool, grace_s: float):
 
 
 @pytest.mark.parametrize("grouped", [False, True])
+@pytest.mark.timing
 def test_a_stall_within_the_period_causes_no_failover(device, running, expected, grouped) -> None:
     asked, request, late = pair(device, grouped, DEADLINE_S)
     running.clear()
@@ -64,11 +56,12 @@ def test_a_stall_within_the_period_causes_no_failover(device, running, expected,
     answering.join()
     assert late.get(timeout=DEADLINE_S) == ()
     assert (request.listener.tokens, asked.failed) == (expected, [])
-    assert becomes(lambda: asked.peers.stats[B].stalls)
+    until(lambda: asked.peers.stats[B].stalls)
 
 
 @pytest.mark.parametrize("grouped", [False, True])
 @pytest.mark.parametrize("grace_s", [0.0, 0.3])
+@pytest.mark.timing
 def test_a_longer_silence_does(device, running, expected, grouped, grace_s, caplog) -> None:
     caplog.set_level("INFO")
     asked, request, _late = pair(device, grouped, grace_s)
@@ -97,11 +90,14 @@ def test_lots_that_become_cold_while_their_holder_is_late_are_read_too(device) -
     layout = replace(routes.layout, standby=((), (routes.layout.primary[1]._replace(device=A),)))
     asked.follow(replace(routes, layout=layout, late=frozenset([B])))
     asked.model.load(HIGH, LotForm.COLD)
-    assert becomes(lambda: asked.model.offloader.pool.present.sum() >= len(HIGH))
+    until(lambda: asked.model.offloader.pool.present.sum() >= len(HIGH))
 
 
+@pytest.mark.timing
 def test_an_engine_reports_a_frozen_peer_as_late_and_waits_for_it(tiny, tiny_store) -> None:
-    routes, engines = swarm_with_table(tiny_store.root, tiny, {A: LOW, B: HIGH})
+    routes, engines = swarm_with_table(
+        tiny_store.root, tiny, {A: LOW, B: HIGH}, call_deadline_ms=500
+    )
     asked, frozen = engines.values()
     try:
         for each in asked, frozen:

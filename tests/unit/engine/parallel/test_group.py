@@ -37,15 +37,14 @@ from lab.engines.span_devices import (
     C,
     D,
     Device,
-    becomes,
-    copied,
+    drain,
     gathered,
     random_tokens,
-    released,
     routed,
 )
 from lab.models.importing import import_file
 from lab.models.tiny_gguf import write_tiny_llama
+from lab.waiting import until
 
 
 def half_way(asked, **fields):
@@ -62,7 +61,7 @@ def test_wherever_experts_are_the_logits_are_those_of_one_device(device, expecte
     devices = [device(node, lots=sorted(held[node])) for node in nodes]
     gathered(devices, [rng.randint(1, 3) for _ in nodes])
     assert devices[0].answer() == expected, f"{seed=}"
-    assert released(*devices)
+    drain(*devices)
     tokens, rows = [rng.randrange(100) for _ in range(40)], range(37, 40)
     alone = logits_of(device(A).model, tokens, rows)
     np.testing.assert_array_equal(logits_of(devices[0].model, tokens, rows), alone)
@@ -110,7 +109,7 @@ def test_a_lost_share_is_restored_and_no_full_page_is_computed_again(device, cou
     prompts = [random_tokens(Random(n), 40 * n + 1) for n in range(8)]
     requests = [devices[0].submit(prompt=prompt, cache_prompt=True) for prompt in prompts]
     devices[0].until(requests[-1], 2)
-    assert copied(*devices)
+    drain(*devices)
     devices[1].server.close()
     devices[0].finish()
     alone = device(D)
@@ -121,6 +120,7 @@ def test_a_lost_share_is_restored_and_no_full_page_is_computed_again(device, cou
     )
 
 
+@pytest.mark.timing
 def test_a_device_that_freezes_is_the_one_that_is_blamed(device, expected, monkeypatch) -> None:
     devices = gathered([device(node, call_deadline_s=1.0) for node in (A, B, C)])
     request, handle, thawed = half_way(devices[0]), IncomingCalls.handle, threading.Event()
@@ -135,13 +135,14 @@ def test_a_device_that_freezes_is_the_one_that_is_blamed(device, expected, monke
     assert (request.listener.tokens, devices[0].failed) == (expected, [B])
 
 
+@pytest.mark.timing
 def test_a_slow_rank_is_waited_for(device, expected, monkeypatch) -> None:
     devices = gathered([device(node, call_deadline_s=0.5) for node in (A, B, C)])
     request, forward = half_way(devices[0]), devices[1].model.runner.forward
     devices[0].pongs.clear()
 
     def slow(*arguments):
-        assert becomes(lambda: devices[0].pongs[B] > 12)
+        until(lambda: devices[0].pongs[B] > 12)
         return forward(*arguments)
 
     monkeypatch.setattr(devices[1].model.runner, "forward", slow)

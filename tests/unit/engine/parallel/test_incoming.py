@@ -8,7 +8,7 @@ from coeld.engine.parallel.transport import frames
 from coeld.engine.parallel.transport.frames import Enquiry, Forward, GroupPlan, Lead, Open, RankInfo
 from coeld.errors import PeerError
 from coeld.wire.layout import Block
-from lab.engines.span_devices import LAYERS, LOTS, A, B, C, released, routed
+from lab.engines.span_devices import LAYERS, LOTS, A, B, C, drain, routed
 
 RANKS = RankInfo(A, 1, ("127.0.0.1", 1), b""), RankInfo(B, 1, ("127.0.0.1", 1), b"")
 WHOLE = (Block(B, 0, LAYERS, 0, len(LOTS)),)
@@ -78,7 +78,7 @@ def test_a_bad_request_ends_its_own_connection_only(device, expected, requests, 
         peer.ask(requests[-1])
         with pytest.raises(PeerError, match=why):
             caller.peers.replies([peer])
-    assert released(there)
+    drain(there)
     assert there.answer() == expected
 
 

@@ -25,9 +25,9 @@ from lab.engines.span_devices import (
     C,
     D,
     TokenCollector,
+    drain,
     gathered,
     random_tokens,
-    released,
     routed,
 )
 
@@ -130,7 +130,7 @@ def test_a_micro_batch_that_fails_stops_the_other_and_leaves_no_wrong_cache(
     for asked in devices:
         assert asked.ask(prompt=PROMPT, cache_prompt=True).listener.tokens == expected
     assert (failures, devices[0].failed) == ([], [])
-    assert released(*devices)
+    drain(*devices)
 
 
 def test_only_one_long_segment_without_bidirectional_images_is_split() -> None:

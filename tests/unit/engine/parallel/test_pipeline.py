@@ -1,5 +1,6 @@
 """Pipeline parallelism: real engines on a tiny model, with real sockets."""
 
+import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from random import Random
@@ -7,6 +8,7 @@ from random import Random
 import pytest
 
 from coeld.engine.core import scheduler
+from coeld.engine.model.limits import EngineLimits
 from coeld.engine.parallel.rank import Rank
 from coeld.engine.parallel.remote import RemoteStage
 from coeld.errors import NoModel
@@ -22,13 +24,13 @@ from lab.engines.span_devices import (
     B,
     C,
     D,
-    becomes,
+    drain,
     random_route,
     random_tokens,
-    released,
     routed,
     table,
 )
+from lab.waiting import until
 from tests.harness.seeds import seeds
 
 
@@ -43,7 +45,7 @@ def test_any_route_gives_the_tokens_of_one_device(device, expected, seed: int) -
     devices = routed([device(node) for node in (A, B, C)], route)
     assert devices[0].answer() == expected, f"{seed=} {route}"
     assert {*devices[0].calls()} == {span.device for span in route} - {A}
-    assert becomes(lambda: not any(each.model.kv.bytes for each in devices))
+    until(lambda: not any(each.model.kv.bytes for each in devices))
 
 
 def test_the_largest_rank_leads_a_group_for_a_device_outside_it(device, expected) -> None:
@@ -97,7 +99,7 @@ def test_a_device_that_goes_takes_nothing_of_the_answer_along(three, device, tur
     three[1].server.close()
     three[0].finish()
     assert (request.listener.tokens, three[0].failed) == (device(D).answer(prompt=prompt), [B])
-    assert released(three[0], three[2])
+    drain(three[0], three[2])
 
 
 def test_a_replay_stops_before_the_stages_that_have_its_tokens(three, device) -> None:
@@ -111,10 +113,10 @@ def test_a_replay_stops_before_the_stages_that_have_its_tokens(three, device) ->
 
 
 @pytest.mark.parametrize("seed", seeds(range(12), quick=4))
-def test_new_routes_and_lost_caches_leave_all_answers_as_they_are(
-    device, monkeypatch, seed: int
-) -> None:
-    rng, devices = Random(seed), [device(node) for node in (A, B, C)]
+def test_new_routes_and_lost_caches_leave_all_answers_as_they_are(device, seed: int) -> None:
+    """With an odd seed, every new route is taken at once."""
+    limits = EngineLimits(replay_s_max=math.inf) if seed % 2 else None
+    rng, devices = Random(seed), [device(node, limits=limits) for node in (A, B, C)]
     prompts = [random_tokens(rng, rng.choice((1, 9, 70, 200))) for _ in range(4)]
     routed(devices, random_route(rng))
     requests = [devices[0].submit(prompt=each, cache_prompt=rng.random() < 0.5) for each in prompts]
@@ -126,21 +128,21 @@ def test_new_routes_and_lost_caches_leave_all_answers_as_they_are(
     devices[0].finish()
     alone = device(D)
     assert [r.listener.tokens for r in requests] == [alone.answer(prompt=p) for p in prompts], seed
-    assert released(*devices)
+    drain(*devices)
 
 
-@pytest.mark.parametrize(("pause_s", "given_away"), [(DEADLINE_S, False), (0, False), (0, True)])
+@pytest.mark.parametrize(("generated", "given_away"), [(5, False), (15, False), (15, True)])
 def test_a_new_route_is_taken_if_the_replay_is_short_or_the_old_one_is_gone(
-    device, expected, monkeypatch, pause_s: float, given_away: bool
+    device, expected, generated: int, given_away: bool
 ) -> None:
-    monkeypatch.setattr(scheduler, "PAUSE_S_MAX", pause_s)
+    """The replay takes 0.35 s after 5 tokens, and 0.61 s after 15."""
     devices = routed([device(node) for node in (A, B, C)], [Span(A, 0, 1), Span(B, 1, 3)])
-    request = devices[0].until(devices[0].submit(), 5)
+    request = devices[0].until(devices[0].submit(), generated)
     devices[1].model.experts.drop(LOTS[EXPERTS:] if given_away else ())
     devices[0].follow(table(devices, [Span(A, 0, 1), Span(C, 1, 3)], generation=1))
     devices[0].finish()
     assert (request.listener.tokens, devices[0].failed) == (expected, [])
-    assert (C in devices[0].calls()) == bool(pause_s or given_away)
+    assert (C in devices[0].calls()) == (generated == 5 or given_away)
     assert len(request.stalls.durations_s) == given_away
 
 
@@ -153,7 +155,7 @@ def test_all_stages_compute_at_once(three, monkeypatch, prompts) -> None:
 
     def waiting(self, *arguments):
         if self.layers.start == 2 and not together.is_set():  # held until two more have begun
-            assert becomes(lambda: len(three[0].scheduler._flights) == 3)
+            until(lambda: len(three[0].scheduler._flights) == 3)
             together.set()
         return forward(self, *arguments)
 
@@ -202,7 +204,7 @@ def test_requests_come_and_go_while_others_are_in_flight(three, expected) -> Non
         length = request.generated if request.cancelled.is_set() else request.tokens_max
         assert request.listener.tokens == expected[:length]
     assert three[0].failed == []
-    assert released(*three)
+    drain(*three)
 
 
 def test_two_devices_that_run_each_others_layers_do_not_wait_for_each_other(
@@ -213,6 +215,7 @@ def test_two_devices_that_run_each_others_layers_do_not_wait_for_each_other(
         assert [*pool.map(lambda each: each.answer(), devices)] == [expected] * 2
 
 
+@pytest.mark.timing
 def test_a_slow_stage_is_waited_for_however_long_it_computes(device, expected, monkeypatch) -> None:
     devices = [device(A, call_deadline_s=0.5), device(B)]
     routed(devices, [Span(A, 0, 1), Span(B, 1, 3)])
@@ -220,7 +223,7 @@ def test_a_slow_stage_is_waited_for_however_long_it_computes(device, expected, m
     devices[0].pongs.clear()
 
     def slow(self, *arguments):
-        assert self.layers.start == 0 or becomes(lambda: devices[0].pongs[B] > 12)
+        assert self.layers.start == 0 or until(lambda: devices[0].pongs[B] > 12)
         return forward(self, *arguments)
 
     monkeypatch.setattr(Rank, "forward", slow)
@@ -240,4 +243,4 @@ def test_failing_all_requests_leaves_nothing_pinned(three) -> None:
         request.listener.failed = lambda _request, error: errors.append(str(error))
     three[0].scheduler.fail_all(NoModel("closed"))
     assert errors == ["closed"] * 5
-    assert released(*three)
+    drain(*three)

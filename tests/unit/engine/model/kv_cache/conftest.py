@@ -3,7 +3,7 @@
 import pytest
 
 from coeld.engine.model.kv_cache.disk_cache import DiskCache
-from lab.engines.span_devices import CHAIN, A, B, C, gathered, released, routed
+from lab.engines.span_devices import CHAIN, A, B, C, drain, gathered, routed
 
 
 @pytest.fixture(params=["alone", "pipeline", "group"])
@@ -23,7 +23,7 @@ def restart(device, tmp_path):
 
     def start(node=A, identity: str = "model", bytes_max: int = 10**9):
         if node in running:
-            assert released(running[node])
+            drain(running[node])
             running[node].close()
         running[node] = made = device(node)
         made.model.kv.disk = DiskCache(made.model.kv, tmp_path / node, bytes_max, identity)

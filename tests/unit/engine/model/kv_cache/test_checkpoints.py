@@ -8,7 +8,8 @@ from coeld.engine.model.batch import Batch, Opening, Segment, Usage
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.engine.parallel.rank import Rank
 from coeld.errors import FrameError
-from lab.engines.span_devices import A, becomes, random_tokens, released
+from lab.engines.span_devices import A, drain, random_tokens
+from lab.waiting import until
 from tests.harness.cached_turns import (
     begin,
     check_random_moves_and_evictions,
@@ -79,7 +80,7 @@ def test_rejected_drafts_leave_no_trace_in_the_state(swarm, exact) -> None:
 @SLOW
 def test_growing_requests_are_preempted_and_all_answered_within_the_limit(swarm, exact) -> None:
     turn(swarm[0], [3] * 9, 150)
-    assert released(*swarm)
+    drain(*swarm)
     for kv in (each.model.kv for each in swarm):
         kv.limit_bytes = 2 * kv.bytes
     requests = [begin(swarm[0], [10 + n] * 9, 150, n % 2 == 0) for n in range(6)]
@@ -92,7 +93,7 @@ def test_growing_requests_are_preempted_and_all_answered_within_the_limit(swarm,
 
 def test_a_request_that_forbids_the_cache_leaves_nothing(swarm) -> None:
     swarm[0].ask(70, SYSTEM)
-    assert becomes(lambda: not any(each.model.kv.bytes for each in swarm))
+    until(lambda: not any(each.model.kv.bytes for each in swarm))
 
 
 def test_a_segment_before_the_state_is_refused(device, tiny) -> None:

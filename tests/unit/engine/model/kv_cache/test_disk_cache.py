@@ -4,6 +4,7 @@ import shutil
 import threading
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,7 +13,8 @@ from coeld.engine.model.kv_cache.disk_cache import DiskCache
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.wire.health import DISK_STALL_S
 from lab.daemons.driver import ROOT
-from lab.engines.span_devices import A, B, becomes, random_tokens, routed
+from lab.engines.span_devices import A, B, random_tokens, routed
+from lab.waiting import until
 from tests.harness.cached_turns import begin, finishes, turn
 
 FULL = 4 * PAGE_TOKENS
@@ -63,11 +65,9 @@ def test_a_damaged_file_is_never_used_and_is_written_anew(restart, tmp_path, dam
     assert turn(restart(), PROMPT).stats.reused == FULL
 
 
-def test_size_and_daily_writes_are_bounded_across_restarts(
-    restart, tmp_path, clock, monkeypatch, caplog
-):
-    clock.time = lambda: 1e9 + day * disk_cache.DAY_S
-    monkeypatch.setattr(disk_cache, "time", clock)
+def test_size_and_daily_writes_are_bounded_across_restarts(restart, tmp_path, monkeypatch, caplog):
+    calendar = SimpleNamespace(time=lambda: 1e9 + day * disk_cache.DAY_S)
+    monkeypatch.setattr(disk_cache, "time", calendar)
     day = 0
     turn(asked := restart(), PROMPT)
     asked.close()
@@ -105,18 +105,18 @@ def test_a_flush_deletes_only_what_one_model_has_saved_before_it(restart, device
     assert turn(restart(identity="another model"), THIRD).stats.reused == FULL
 
 
-def test_a_hung_disk_holds_up_no_token_flush_or_close(restart, exact, clock, thaw, monkeypatch):
+def test_a_hung_disk_holds_up_no_token_flush_or_close(
+    restart, exact, cache_clock, thaw, monkeypatch
+):
     turn(restart(), PROMPT)
     asked, reading = restart(), threading.Event()
-    monkeypatch.setattr(disk_cache, "time", clock)
-    clock.time = clock.monotonic
     monkeypatch.setattr(DiskCache, "_read", lambda *_: reading.set() or not thaw.wait())
     monkeypatch.setattr(DiskCache, "_prepare", lambda *_: thaw.wait())
     waiting, running = begin(asked, PROMPT), begin(asked, OTHER)
     asked.until(running, 6)
-    assert becomes(reading.is_set)
+    until(reading.is_set)
     assert waiting.sequence is None
-    clock.now_s += DISK_STALL_S + 1
+    cache_clock.advance(DISK_STALL_S + 1)
     assert finishes(asked)
     asked.model.kv.trim(1 << 62)
     again = begin(asked, PROMPT)

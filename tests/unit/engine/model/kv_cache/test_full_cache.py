@@ -7,7 +7,7 @@ import pytest
 from coeld.engine.core.request import Request
 from coeld.engine.model.kv_cache import page_format
 from coeld.errors import Overloaded
-from lab.engines.span_devices import A, B, D, gathered, random_tokens, released
+from lab.engines.span_devices import A, B, D, drain, gathered, random_tokens
 from tests.harness.kv_pages import use_os_page
 from tests.harness.tiny_stores import store_fixture
 
@@ -48,7 +48,7 @@ def two(request, device, monkeypatch):
 def test_copies_give_way_to_the_longest_request_and_to_its_next_turn(two, device) -> None:
     first = two[0].ask(10, PROMPT, cache_prompt=True)
     assert first.listener.tokens == device(D).answer(10, PROMPT)
-    assert released(*two)
+    drain(*two)
     second = two[0].ask(10, [*first.tokens, 5], cache_prompt=True)
     assert (second.generated, second.stats.reused) == (10, len(first.tokens) - 1)
 
@@ -57,7 +57,7 @@ def test_cached_prefixes_lose_their_copies_before_their_keys_and_values(two) -> 
     prompts = [random_tokens(Random(seed), 120) for seed in range(3)]
     for prompt in prompts:
         two[0].ask(1, prompt, cache_prompt=True)
-        assert released(*two)
+        drain(*two)
     assert [two[0].ask(1, each, cache_prompt=True).stats.reused for each in prompts] == [119] * 3
 
 

@@ -59,14 +59,14 @@ def test_counted_bytes_are_what_the_system_sees(tiny) -> None:
     assert resident_bytes() - before == pytest.approx(kv.bytes, rel=0.25)
 
 
-def test_private_pages_wait_for_their_request_but_not_for_ever(tiny, monkeypatch) -> None:
-    kv = KVCache(tiny)
+def test_private_pages_wait_for_their_request_but_not_for_ever(tiny, cache_clock) -> None:
+    kv = KVCache(tiny, cache_clock)
     for number, tag in enumerate((0, PRIVATE)):
         write(kv, table := kv.open(number, share_of(kv, tiny), [], False), [tag | 1] * 100, 0)
         kv.release(table)
     both = kv.bytes
     kv.expire()
     assert kv.bytes == both
-    monkeypatch.setattr(kv_cache, "ORPHAN_S", 0)
+    cache_clock.advance(kv_cache.ORPHAN_S)
     kv.expire()
     assert kv.bytes == both / 2

@@ -13,14 +13,13 @@ from lab.engines.span_devices import (
     B,
     C,
     D,
-    becomes,
-    copied,
+    drain,
     gathered,
     random_route,
     random_tokens,
-    released,
     routed,
 )
+from lab.waiting import until
 from tests.harness.seeds import seeds
 
 SYSTEM = random_tokens(Random(0), 2 * PAGE_TOKENS + 9)
@@ -33,7 +32,7 @@ def turn(asked, prompt, tokens: int = 6):
 def limit(devices, pages: float) -> None:
     """To so many pages as these devices fill them."""
     devices[0].ask(1, [3], cache_prompt=True)
-    assert released(*devices)
+    drain(*devices)
     for kv in (each.model.kv for each in devices):
         kv.limit_bytes = int(pages * kv.bytes)
 
@@ -49,7 +48,7 @@ def test_each_turn_computes_only_what_is_new_whichever_device_is_asked(swarm, de
 
 def test_interleaved_conversations_all_stay_and_share_their_beginning(swarm) -> None:
     talks = [turn(swarm[0], [*SYSTEM, 10 + n]).tokens for n in range(10)]
-    assert released(*swarm)
+    drain(*swarm)
     for _ in range(2):
         for at, talk in enumerate(talks):
             turn(swarm[0], [99 - at] * 40)  # a client asks for a title
@@ -70,7 +69,7 @@ def test_requests_that_arrive_together_compute_their_common_prefix_once(swarm, d
 
 def test_a_request_that_forbids_it_neither_uses_the_cache_nor_leaves_anything(swarm) -> None:
     swarm[0].ask(6, SYSTEM)
-    assert becomes(lambda: not any(each.model.kv.bytes for each in swarm))
+    until(lambda: not any(each.model.kv.bytes for each in swarm))
     assert (turn(swarm[0], SYSTEM).stats.reused, swarm[0].ask(6, SYSTEM).stats.reused) == (0, 0)
 
 
@@ -100,7 +99,7 @@ def test_whatever_happens_between_turns_the_tokens_are_those_of_one_device(devic
 def test_a_conversation_outlives_the_asked_device_in_mid_answer(device) -> None:
     devices = gathered([device(node) for node in (A, B, C)], (3, 1, 1))
     devices[0].until(devices[0].submit(prompt=SYSTEM, cache_prompt=True), 3)
-    assert copied(*devices)
+    drain(*devices)
     devices[0].close()
     again = turn(devices[1], SYSTEM)
     assert again.stats.reused == len(SYSTEM) // PAGE_TOKENS * PAGE_TOKENS
@@ -131,7 +130,7 @@ def test_the_least_recently_used_prefix_gives_way(swarm) -> None:
     limit(swarm, 3)
     for token in (10, 11, 12, 10, 13):
         turn(swarm[0], [token] * 9)
-        assert released(*swarm)
+        drain(*swarm)
     assert [turn(swarm[0], [token] * 9).stats.reused for token in (10, 13, 11)] == [8, 8, 0]
 
 

@@ -10,17 +10,18 @@ from random import Random
 
 import pytest
 
-from coeld.engine.model.kv_cache import copies, disk_cache, spill, spill_file
+from coeld.engine.core.opener import POLL_S
+from coeld.engine.model.kv_cache import copies, spill, spill_file
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.engine.model.kv_cache.page import Prefix
 from coeld.engine.model.kv_cache.spill import Spiller
 from coeld.engine.model.kv_cache.spill_file import SpillFile
-from coeld.engine.parallel.kv_copies import fetcher
 from coeld.store.store import free_bytes
 from coeld.wire.health import DISK_STALL_S
 from lab.engines.layouts import Span
-from lab.engines.span_devices import GROUP, LAYERS, A, B, C, becomes, copied, random_tokens, routed
-from tests.harness.cached_turns import begin, coverage, rested, resumes_at, turn
+from lab.engines.span_devices import GROUP, LAYERS, A, B, C, drain, random_tokens, routed
+from lab.waiting import until
+from tests.harness.cached_turns import begin, coverage, resumes_at, turn
 from tests.harness.kv_pages import all_counted
 from tests.harness.tiny_stores import CACHE_FAMILIES, store_fixture
 
@@ -36,7 +37,7 @@ def spilling(device, tmp_path):
     made = []
 
     def make(nodes, route, cached_bytes_max: int = 0, reserve_bytes: int = 0):
-        for each in (devices := [device(node) for node in nodes]):
+        for each in (devices := [device(node, call_deadline_s=30) for node in nodes]):
             kv = each.model.kv
             kv.copies.spill = Spiller(kv, tmp_path, reserve_bytes)
             kv.cached_bytes_max = cached_bytes_max
@@ -46,7 +47,7 @@ def spilling(device, tmp_path):
     yield make
     for each in made:
         each.close()
-    assert becomes(lambda: not open_files(tmp_path)), "closing frees the space"
+    until(lambda: not open_files(tmp_path), "closing frees the space")
 
 
 @pytest.fixture
@@ -63,12 +64,6 @@ def open_files(folder: Path) -> list[Path]:
     return found
 
 
-def written(*devices) -> bool:
-    """Whether all copies have been sent, and the disks have taken what they can."""
-    spills = [each.model.kv.copies.spill for each in devices]
-    return copied(*devices) and becomes(lambda: not any(each._is_running for each in spills))
-
-
 def path_of(device, prompt=PROMPT) -> list[Prefix]:
     kv = device.model.kv
     return kv.copies.path_of(kv.formats[device.scheduler.kv_bits], prompt)
@@ -80,7 +75,7 @@ def make_old(prompt, owner, standby) -> None:
     for each in owner, standby:
         for prefix in path_of(each, prompt):
             prefix.used_s -= 2 * copies.COPY_HANDICAP_S
-        assert copied(owner)
+        drain(owner)
 
 
 def spilled_pages(device, prompt=PROMPT) -> list[bool]:
@@ -91,21 +86,21 @@ def spilled_pages(device, prompt=PROMPT) -> list[bool]:
 def test_a_loss_costs_as_little_as_with_copies_in_memory(spilling, route, exact, lost, shared):
     three = spilling((A, B, C), route)
     request = three[0].until(begin(three[0], PROMPT, 8, shared), 4)
-    assert written(*three)
+    drain(*three)
     assert not any(each.model.kv.copies.bytes for each in three)
     assert coverage(three[0]).protected_tokens == FULL
     assert resumes_at(three[0], request, three.pop(lost)) == FULL
     assert exact(request)
-    assert rested(*three)
+    drain(*three)
     assert all(all_counted(each.model.kv) for each in three)
-    assert shared or becomes(lambda: not any(d.model.kv.copies.spilled_bytes for d in three))
+    assert shared or until(lambda: not any(d.model.kv.copies.spilled_bytes for d in three))
 
 
 def test_a_cache_that_holds_one_checkpoint_keeps_the_copied_one_too(spilling, exact) -> None:
     """Only every second checkpoint is copied, and all ranks must resume at the same."""
     three = spilling((A, B, C), GROUP)
     request = three[0].until(begin(three[0], PROMPT, 170), 166)
-    assert written(*three)
+    drain(*three)
     for each in three:
         each.model.kv.trim()
         each.model.kv.cached_bytes_max = 1 << 62
@@ -117,10 +112,10 @@ def test_pages_from_the_disk_do_not_displace_the_checkpoint_from_memory(pair, ex
     asked, owner = pair
     kv = asked.model.kv
     request = asked.until(begin(asked, PROMPT, 45), 3)
-    assert written(owner, asked)
+    drain(owner, asked)
     kv.cached_bytes_max = 1 << 62
     asked.until(request, 40)
-    assert written(owner, asked)
+    drain(owner, asked)
     assert kv.copies.bytes
     kv.cached_bytes_max = kv.bytes
     assert resumes_at(asked, request, owner) == FULL + PAGE_TOKENS
@@ -131,17 +126,17 @@ def test_nothing_is_written_until_a_conversation_in_use_lacks_memory(spilling, t
     asked, owner = spilling((A, B), [Span(B, 0, LAYERS)], 1 << 62)
     kv = asked.model.kv
     turn(asked, OTHER)
-    assert written(owner, asked)
+    drain(owner, asked)
     kv.cached_bytes_max = kv.bytes
     make_old(OTHER, owner, asked)
     turn(asked, PROMPT[:100])
-    assert written(owner, asked)
+    drain(owner, asked)
     assert coverage(asked).protected_tokens == PAGE_TOKENS
     assert not open_files(tmp_path), "an old conversation gives way without being written"
 
     kv.cached_bytes_max = 0
     kv.trim()
-    assert written(asked)
+    drain(asked)
     assert spilled_pages(asked, PROMPT[:100]) == [True]
     assert not any(spilled_pages(asked, OTHER))
     assert not kv.copies.bytes
@@ -150,7 +145,7 @@ def test_nothing_is_written_until_a_conversation_in_use_lacks_memory(spilling, t
 def test_the_disk_reveals_nothing_and_a_flush_frees_it(pair, tmp_path) -> None:
     asked, owner = pair
     asked.until(begin(asked, PROMPT), 2)
-    assert written(owner, asked)
+    drain(owner, asked)
     (file,) = open_files(tmp_path)
     assert (file.stat().st_nlink, [*tmp_path.iterdir()]) == (0, [])
     data, kv = file.read_bytes(), asked.model.kv
@@ -159,18 +154,18 @@ def test_the_disk_reveals_nothing_and_a_flush_frees_it(pair, tmp_path) -> None:
         assert kv.read(prefix, prefix.spilled).data[:64].tobytes() not in data
     kv.flush()
     assert not any(spilled_pages(asked))
-    assert becomes(lambda: not open_files(tmp_path))
+    until(lambda: not open_files(tmp_path))
 
 
 def test_an_old_conversation_gives_its_blocks_to_one_in_use(pair, tmp_path) -> None:
     asked, owner = pair
     for prompt in PROMPT[:100], OTHER:
         turn(asked, prompt)
-    assert written(owner, asked)
+    drain(owner, asked)
     old_bytes = sum(extent.bytes for each in path_of(asked, OTHER) for extent in each.extents)
     make_old(OTHER, owner, asked)
     turn(asked, PROMPT)
-    assert written(owner, asked)
+    drain(owner, asked)
     assert (any(spilled_pages(asked, OTHER)), all(spilled_pages(asked))) == (False, True)
     (file,) = open_files(tmp_path)
     assert (
@@ -181,7 +176,7 @@ def test_an_old_conversation_gives_its_blocks_to_one_in_use(pair, tmp_path) -> N
 def test_a_damaged_page_is_computed_again(pair, exact, tmp_path) -> None:
     asked, owner = pair
     request = asked.until(begin(asked, PROMPT), 3)
-    assert written(owner, asked)
+    drain(owner, asked)
     extent = path_of(asked)[3].extents[0]
     with open_files(tmp_path)[0].open("r+b") as file:
         byte = os.pread(file.fileno(), 1, extent.offset + 99)
@@ -203,14 +198,14 @@ def test_a_bad_disk_only_shortens_what_is_protected_until_it_is_mended(
     with monkeypatch.context() as broken:
         broken.setattr(spill_file.os, "pwrite", refuse)
         request = asked.until(begin(asked, PROMPT, 40), 3)
-        assert written(owner, asked)
+        drain(owner, asked)
     asked.model.kv.trim()
     assert (asked.model.kv.bytes, asked.model.spill_fault) == (0, fault)
     assert caplog.text.count("copies are not kept") == 1
     disk = asked.model.kv.copies.spill
     disk._kept_free_bytes = disk._retry_at_s = 0
     asked.until(request, 39)
-    assert written(owner, asked)
+    drain(owner, asked)
     assert (spilled_pages(asked), asked.model.spill_fault) == ([True] * PAGES, "")
     asked.finish()
     assert exact(request)
@@ -225,10 +220,10 @@ def test_a_stalled_disk_holds_up_no_token_and_gets_the_rest_afterwards(
     monkeypatch.setattr(copies, "OVERDRAFT_BYTES_MAX", overdraft // 2)
     monkeypatch.setattr(SpillFile, "append", lambda *both: thaw.wait() and append(*both))
     request = asked.until(begin(asked, PROMPT), 5)
-    assert becomes(lambda: asked.model.spill_fault == "slow")
+    until(lambda: asked.model.spill_fault == "slow")
     assert kv.copies.bytes <= overdraft
     thaw.set()
-    assert written(owner, asked)
+    drain(owner, asked)
     assert (spilled_pages(asked), asked.model.spill_fault) == ([True] * PAGES, "")
     assert coverage(asked).protected_tokens == FULL
     assert resumes_at(asked, request, owner) == FULL
@@ -237,26 +232,25 @@ def test_a_stalled_disk_holds_up_no_token_and_gets_the_rest_afterwards(
 
 @pytest.mark.parametrize(
     ("stall_s", "page_s", "resumed"),
-    [(20, 10, FULL), (20, 2, 0), (DISK_STALL_S + 1, 1000, 0)],
+    [(40, 10, FULL), (40, 4, 0), (DISK_STALL_S + 1, 1000, 0)],
     ids=["computing takes longer", "computing is faster", "the disk has failed"],
 )
 def test_a_read_that_stalls_is_waited_for_unless_computing_is_faster(
-    pair, exact, clock, thaw, monkeypatch, stall_s, page_s, resumed
+    pair, exact, cache_clock, thaw, monkeypatch, stall_s, page_s, resumed
 ) -> None:
     asked, owner = pair
     request = asked.until(begin(asked, PROMPT), 3)
-    assert written(owner, asked)
+    drain(owner, asked)
     reading, read = threading.Event(), SpillFile.read
-    monkeypatch.setattr(disk_cache, "time", clock)
     monkeypatch.setattr(
         SpillFile, "read", lambda *both: (reading.set(), thaw.wait(), read(*both))[-1]
     )
     asked.scheduler.times.prefill_token_s = page_s / PAGE_TOKENS
     before = request.stats.computed_tokens
     owner.close()
-    assert becomes(lambda: asked.scheduler.turn() or reading.is_set())
-    clock.now_s += stall_s
-    assert becomes(lambda: not asked.scheduler._opener.next_poll_s)
+    until(lambda: asked.scheduler.turn() or reading.is_set())
+    cache_clock.advance(stall_s)
+    asked.model.board.clock.advance(max(POLL_S))
     asked.scheduler.turn()
     assert (asked.model.spill_fault == "slow") == (stall_s > DISK_STALL_S)
     thaw.set()
@@ -272,10 +266,9 @@ def test_whatever_moves_to_the_disk_during_a_loss_the_logits_stay(
     spilling, route, exact, monkeypatch, seed
 ) -> None:
     monkeypatch.setattr(spill, "BATCH_BYTES", 1)
-    monkeypatch.setattr(fetcher, "START_DEADLINES_MIN", 10)
     rng, three = Random(seed), spilling((A, B, C), route, 1 << 62)
     request = three[0].until(begin(three[0], PROMPT, 150), rng.randrange(2, 140))
-    assert written(*three)
+    drain(*three)
     protected = coverage(three[0]).protected_tokens
     for each in three:
         each.model.kv.copies.spill.start()

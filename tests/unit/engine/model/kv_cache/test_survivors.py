@@ -11,7 +11,8 @@ from coeld.host.memory import MemoryReading
 from coeld.sizing.facts import buffer_bytes
 from coeld.wire.ipc.kernels import Kernels
 from coeld.wire.ipc.options import EngineOptions
-from lab.engines.span_devices import A, B, D, becomes, copied, gathered, random_tokens, released
+from lab.engines.span_devices import A, B, D, drain, gathered, random_tokens
+from lab.waiting import until
 from tests.harness.tiny_stores import store_fixture
 
 PAGES = 7
@@ -54,8 +55,8 @@ def test_it_offloads_experts_for_the_conversation_until_the_other_is_back(two, d
     asked, lost = two
     model, whole = asked.model, asked.model.board.table
     request = asked.until(asked.submit(10, PROMPT, cache_prompt=True), 3)
-    assert copied(lost)
-    assert becomes(lambda: model.kv.copies.spilled_bytes)
+    drain(lost)
+    until(lambda: model.kv.copies.spilled_bytes)
     assert has_all_experts(model), "copies displace none"
 
     before = request.stats.computed_tokens
@@ -70,9 +71,9 @@ def test_it_offloads_experts_for_the_conversation_until_the_other_is_back(two, d
     second = asked.ask(5, [*request.tokens, 5], cache_prompt=True)
     assert second.stats.reused == len(request.tokens) - 1
 
-    assert released(asked)
+    drain(asked)
     gathered([asked, device(B)])
-    assert becomes(lambda: has_all_experts(model) and not model.kv.kept_bytes)
+    until(lambda: has_all_experts(model) and not model.kv.kept_bytes)
     third = asked.ask(5, [*second.tokens, 5], cache_prompt=True)
     assert third.stats.reused >= FULL
     assert third.listener.tokens == device(D).answer(5, third.prompt)

@@ -8,18 +8,7 @@ from coeld.engine.core.batching import ready_to_open
 from coeld.engine.core.request import Request
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.store.store import Store
-from lab.engines.span_devices import (
-    CHAIN,
-    A,
-    B,
-    C,
-    D,
-    copied,
-    gathered,
-    random_tokens,
-    released,
-    routed,
-)
+from lab.engines.span_devices import CHAIN, A, B, C, D, drain, gathered, random_tokens, routed
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import write_hybrid
 
@@ -92,8 +81,7 @@ def test_a_conversation_stays_cached_when_another_tenant_repeats_its_beginning(d
 def test_pages_restored_after_a_loss_belong_to_the_tenant_that_sent_them(device) -> None:
     devices = gathered([device(node) for node in (A, B, C)], (3, 1, 1))
     turn(devices[0], OWN, PROMPT, 3)
-    assert released(*devices)
-    assert copied(*devices)
+    drain(*devices)
     devices[0].close()
     again = turn(devices[1], OWN, PROMPT, 3)
     assert (again.stats.reused, again.listener.tokens) == (SHARED, device(D).answer(3, PROMPT))

@@ -7,18 +7,7 @@ import pytest
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.engine.model.kv_cache.page_format import OS_PAGE
 from coeld.sizing.facts import BATCH_TOKENS_MAX
-from lab.engines.span_devices import (
-    CHAIN,
-    A,
-    B,
-    C,
-    copied,
-    following,
-    random_tokens,
-    released,
-    routed,
-    table,
-)
+from lab.engines.span_devices import CHAIN, A, B, C, drain, following, random_tokens, routed, table
 from tests.harness.cached_turns import (
     begin,
     check_random_moves_and_evictions,
@@ -58,7 +47,7 @@ def test_a_chat_holds_only_its_window_and_computes_only_what_is_new(swarm, exact
     limit_to_windows(swarm, len(LONG) + 60)
     first = turn(swarm[0], LONG, 20)
     assert (first.generated, first.stats.computed_tokens <= len(LONG) + 19 + 3 * 128) == (20, True)
-    assert released(*swarm)
+    drain(*swarm)
     second = turn(swarm[0], [*first.tokens, 40, 41], 20)
     assert (second.stats.reused, second.generated) == (len(first.tokens) - 1, 20)
     assert exact(second)
@@ -91,7 +80,7 @@ def test_a_lost_device_costs_only_the_tokens_after_the_last_page(device, exact, 
     devices = [device(node) for node in (A, B, C)]
     following(devices, table(devices, route))
     request = devices[0].until(begin(devices[0], LONG[:900], 20), 10)
-    assert copied(*devices)
+    drain(*devices)
     devices[2].close()
     devices[0].finish()
     assert request.stats.computed_tokens == 900 + 19 + 909 % PAGE_TOKENS
@@ -103,8 +92,7 @@ def test_stages_agree_when_one_has_evicted_the_window_where_another_resumes(devi
     for each in devices:
         each.model.kv._interval = 5
     first = turn(devices[0], LONG, 2)
-    assert released(*devices)
-    assert copied(*devices)
+    drain(*devices)
     copies = devices[0].model.kv.copies  # it could answer alone, so it has those of the others
     while copies.bytes:
         copies.evict_oldest()

@@ -2,7 +2,7 @@
 stay those of one device."""
 
 import threading
-import time
+from functools import partial
 from random import Random
 
 import numpy as np
@@ -13,6 +13,7 @@ from coeld.engine.core.request import Request
 from coeld.engine.model import native
 from coeld.engine.model.kv_cache.epochs import RETURN_MARGIN_S
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
+from coeld.engine.model.limits import EngineLimits
 from coeld.engine.parallel.kv_copies.copier import Copier
 from coeld.engine.parallel.kv_copies.copy_session import CopyService
 from coeld.errors import Interrupted, PeerGone
@@ -25,14 +26,14 @@ from lab.engines.span_devices import (
     B,
     C,
     D,
-    becomes,
-    copied,
+    drain,
     following,
     random_tokens,
     routed,
     table,
 )
-from tests.harness.cached_turns import begin, coverage, rested, resumes_at, turn
+from lab.waiting import until
+from tests.harness.cached_turns import begin, coverage, resumes_at, turn
 from tests.harness.kv_pages import all_counted
 from tests.harness.tiny_stores import CACHE_FAMILIES, store_fixture
 
@@ -56,19 +57,19 @@ def no_fetching(monkeypatch) -> None:
 @pytest.mark.parametrize(("lost", "shared"), [(1, True), (2, False)])
 def test_a_loss_costs_only_the_tokens_after_the_last_page(three, exact, lost, shared) -> None:
     request = three[0].until(begin(three[0], PROMPT, 8, shared), 4)
-    assert copied(*three)
+    drain(*three)
     assert coverage(three[0]) == (len(PROMPT) + 3, FULL)
     assert resumes_at(three[0], request, three.pop(lost)) == FULL
     assert exact(request)
-    assert rested(*three)
+    drain(*three)
     assert all(all_counted(each.model.kv) for each in three)
-    assert shared or becomes(lambda: not any(each.model.kv.bytes for each in three))
+    assert shared or until(lambda: not any(each.model.kv.bytes for each in three))
 
 
 def test_a_standby_outside_the_route_takes_over_a_cache_of_8_bits(device, route) -> None:
     devices = routed([device(node, kv_bits=8) for node in (D, A, B, C)], route)
     request = devices[1].until(begin(devices[1], PROMPT), 3)
-    assert copied(*devices)
+    drain(*devices)
     assert resumes_at(devices[1], request, devices[3]) == FULL
     alone = turn(device(A, kv_bits=8), PROMPT)
     assert np.array_equal(request.sampler.logits, alone.sampler.logits)
@@ -78,9 +79,9 @@ def test_the_next_turn_is_cached_after_the_asked_device_and_then_its_standby_are
     three, exact, no_fetching
 ) -> None:
     history = turn(three[0], PROMPT).tokens
-    assert rested(*three)
+    drain(*three)
     three.pop(0).close()
-    assert copied(*routed(three, [Span(B, 0, LAYERS)]))
+    drain(*routed(three, [Span(B, 0, LAYERS)]))
     three.pop(0).close()
     request = turn(three[0], [*history, 5])
     assert request.stats.reused == FULL
@@ -92,13 +93,13 @@ def test_a_move_is_prepared_in_the_background_and_frees_the_old_holder(
 ) -> None:
     turn(three[0], PROMPT[: FULL - 2], 3)
     history = [*turn(three[0], PROMPT).tokens, 5]
-    assert rested(*three)
+    drain(*three)
     devices = [*three, new := device(D)]
     after = table(devices, [Span(D, 0, LAYERS)])
     following(devices, replace(table(devices, route), upcoming=after.layout.primary))
-    assert copied(*devices)
+    drain(*devices)
     assert new.model.kv.copies.bytes
-    assert copied(*following(devices[::-1], after))
+    drain(*following(devices[::-1], after))
     assert not any(each.model.kv.copies.conversations() for each in three[1:])
     request = turn(new, history)
     assert request.stats.reused == FULL
@@ -109,18 +110,16 @@ def test_a_coordinator_with_the_whole_model_keeps_its_pages_when_all_others_are_
     three, exact, no_fetching
 ) -> None:
     request = three[2].until(begin(three[2], PROMPT, 8), 4)
-    assert copied(*three)
+    drain(*three)
     three[0].close()
     assert resumes_at(three[2], request, three[1]) == FULL
     assert exact(request)
 
 
-@pytest.mark.parametrize(("wait_s", "replayed"), [(3600, range(4)), (0, range(56, 129))])
-def test_a_planned_switch_waits_for_the_page_to_fill(device, exact, monkeypatch, wait_s, replayed):
-    monkeypatch.setattr("coeld.engine.core.scheduler.PAUSE_S_MAX", 0)
-    monkeypatch.setattr("coeld.engine.core.scheduler.SWITCH_WAIT_S", wait_s)
+@pytest.mark.parametrize(("length", "replayed"), [(119, range(4)), (90, range(27, 92))])
+def test_a_planned_switch_waits_for_a_page_that_fills_soon(device, exact, length, replayed):
     devices = asked, _leaving = routed([device(A), device(B)], [Span(B, 0, LAYERS)])
-    request = asked.until(begin(asked, PROMPT[:119], 16), 2)
+    request = asked.until(begin(asked, PROMPT[:length], 16), 2)
     following(devices, replace(asked.model.board.table, absent=frozenset({B})))
     asked.finish()
     assert {block.device for block in asked.scheduler.pipeline.route.stages[0]} == {A}
@@ -128,37 +127,39 @@ def test_a_planned_switch_waits_for_the_page_to_fill(device, exact, monkeypatch,
     assert exact(request)
 
 
-def test_a_device_that_returns_is_given_longer_than_one_that_leaves(device, exact, monkeypatch):
-    for name, value in ("PAUSE_S_MAX", 0), ("SWITCH_WAIT_S", 0), ("RETURN_WAIT_S", 3600):
-        monkeypatch.setattr(f"coeld.engine.core.scheduler.{name}", value)
+def test_a_device_that_returns_is_given_longer_than_one_that_leaves(device, exact):
     devices = asked, _returning = routed([device(A), device(B)], [Span(B, 0, LAYERS)])
     table = asked.model.board.table
     following(devices, replace(table, absent=frozenset({B})))
-    request = asked.until(begin(asked, PROMPT[:119], 20), 2)
+    request = asked.until(begin(asked, PROMPT[:90], 49), 2)
     following(devices, table)
-    asked.until(request, 12)
+    asked.until(request, 41)
     assert {block.device for block in asked.scheduler.pipeline.route.stages[0]} == {A}
-    asked.until(request, 16)
+    asked.until(request, 45)
     assert {block.device for block in asked.scheduler.pipeline.route.stages[0]} != {A}
     asked.finish()
     assert exact(request)
 
 
 @pytest.mark.parametrize(("error", "still"), [(PeerGone, [B]), (Interrupted, [])])
-def test_copies_pause_after_a_failure_but_not_after_a_new_path(device, monkeypatch, error, still):
+def test_copies_pause_after_a_failure_but_not_after_a_new_path(
+    device, cache_clock, monkeypatch, error, still
+):
     def fail(*_arguments):
         raise error("for a test")
 
-    monkeypatch.setattr("coeld.engine.parallel.kv_copies.copier.RETRY_S", 1000)
     asked, _standby = routed([device(A), device(B)], [Span(A, 0, LAYERS)])
     with monkeypatch.context() as broken:
         broken.setattr("coeld.engine.parallel.kv_copies.copier.RemoteCopies", fail)
         turn(asked, PROMPT, 2)
-        assert copied(asked)
+        drain(asked)
     assert asked.model.copier.left_out == [B]
     coverage(asked)  # this counts first, and then copies
     assert coverage(asked).protected_tokens == (0 if still else FULL)
     assert asked.model.copier.left_out == still
+    cache_clock.advance(EngineLimits().copy_retry_s)
+    coverage(asked)
+    assert coverage(asked).protected_tokens == FULL
 
 
 def test_what_has_not_been_copied_is_fetched(three, device, exact, monkeypatch) -> None:
@@ -170,7 +171,8 @@ def test_what_has_not_been_copied_is_fetched(three, device, exact, monkeypatch) 
     assert exact(request)
 
 
-def test_an_answer_that_moves_fetches_even_a_single_page(three, device, exact, monkeypatch) -> None:
+def test_an_answer_that_moves_fetches_even_a_single_page(device, route, exact, monkeypatch) -> None:
+    three = routed([device(A, limits=EngineLimits(return_wait_s=0)), device(B), device(C)], route)
     monkeypatch.setattr(Copier, "_copy", lambda *_: True)
     request = three[0].until(begin(three[0], PROMPT[: PAGE_TOKENS + 30], 8), 4)
     before = request.stats.computed_tokens
@@ -185,7 +187,7 @@ def test_tokens_do_not_wait_for_copies_and_a_loss_goes_back_to_the_last_one(
     three, exact, monkeypatch
 ) -> None:
     request = three[0].until(begin(three[0], PROMPT, 180), 3)
-    assert copied(*three)
+    drain(*three)
     over, handle = threading.Event(), CopyService.handle
     monkeypatch.setattr(CopyService, "handle", lambda *both: over.wait() and handle(*both))
     try:
@@ -201,7 +203,7 @@ def test_rejected_drafts_are_never_copied(three, device, exact, monkeypatch) -> 
     right, three[0].scheduler.speculate = device(D).answer(20, prompt), True
 
     def draft(request, _cost) -> list[int]:
-        assert copied(*three)
+        drain(*three)
         return [right[request.generated], 1, 1, 1] if request.generated < 12 else []
 
     monkeypatch.setattr(Request, "draft", draft)
@@ -216,7 +218,7 @@ def test_a_rank_that_diverges_leaves_no_copies_even_outside_its_group(device, ex
     devices = routed([device(node) for node in (D, A, B, C)], GROUP)
     spare, asked, wrong, _ = devices
     request = asked.until(begin(asked, PROMPT), 3)
-    assert copied(*devices)
+    drain(*devices)
     for prefix in spare.model.kv.copies.conversations()[0].path():
         for copy in prefix.copies:
             copy.data[:] = 0
@@ -232,7 +234,7 @@ def test_a_device_that_has_missed_a_flush_passes_nothing_on(device) -> None:
     turn(stale, PROMPT)
     flushed.model.kv.flush()
     stale.follow(table([stale, flushed]))
-    assert copied(stale)
+    drain(stale)
     assert (stale.model.kv.bytes, flushed.model.kv.bytes) == (0, 0)
 
 
@@ -242,7 +244,7 @@ def test_a_device_that_has_missed_a_flush_offers_nothing(device) -> None:
     flushed.model.kv.flush()
     flushed.follow(table([stale, flushed], replicas=(A, B)))
     assert turn(flushed, PROMPT).stats.reused == 0
-    assert becomes(lambda: stale.model.kv.epoch == flushed.model.kv.epoch)
+    until(lambda: stale.model.kv.epoch == flushed.model.kv.epoch)
 
 
 @SLOW
@@ -250,7 +252,7 @@ def test_other_kernels_take_all_but_the_rows_of_an_ngram_table(device, tiny, exa
     monkeypatch.setattr(native, "in_use", lambda: threading.current_thread().name)
     asked, lost = routed([device(A), device(B)], [Span(B, 0, LAYERS)])
     request = asked.until(begin(asked, PROMPT), 3)
-    assert copied(lost)
+    drain(lost)
     assert resumes_at(asked, request, lost) == (0 if tiny.ngram_table else FULL)
     assert exact(request)
 
@@ -259,7 +261,7 @@ def test_an_answer_from_copies_of_a_gpu_says_so(device) -> None:
     asked, lost = routed([device(A), device(B)], [Span(B, 0, LAYERS)])
     lost.model.runner.gpu.calls = 1
     turn(asked, PROMPT)
-    assert rested(lost)
+    drain(lost)
     lost.close()
     assert turn(asked, PROMPT).stats.prefill_usage.gpu_passes
 
@@ -271,19 +273,19 @@ def test_a_standby_keeps_no_more_than_the_owner_and_then_no_connection(
     monkeypatch.setattr("coeld.engine.parallel.transport.client.KEEP_S", 1.0)
     asked, owner = routed([device(A), device(B)], [Span(B, 0, LAYERS)])
     turn(asked, PROMPT[:9], min(1000, tiny.shape.context_max - 10))
-    assert rested(owner)
+    drain(owner)
     kept, own = (each.model.kv.copies.conversations()[0].path() for each in (asked, owner))
     assert [prefix.held for prefix in kept] == [prefix.held for prefix in own]
     owner.model.peers.expire(0.0)
-    assert becomes(lambda: not asked.server._connections)
+    until(lambda: not asked.server._connections)
 
 
 @SLOW
 @pytest.mark.parametrize("seed", range(4))
 def test_whatever_is_lost_or_evicted_while_copies_travel_the_logits_stay(
-    device, exact, monkeypatch, seed
+    device, exact, seed
 ) -> None:
-    monkeypatch.setattr("coeld.engine.core.opener.FETCH_PAGES_MIN", 1)
+    device = partial(device, limits=EngineLimits(fetch_pages_min=1))
     rng, devices = Random(seed), [device(node) for node in (A, B, C)]
     asked, said = devices[0], [PROMPT, PROMPT[:140]]
     asked.scheduler.speculate = True
@@ -301,18 +303,18 @@ def test_whatever_is_lost_or_evicted_while_copies_travel_the_logits_stay(
         assert all(map(exact, requests)), f"{step=}"
         devices[lost], said = device(devices[lost].node), [each.tokens for each in requests]
         asked.peers.health._rows.clear()
-    assert rested(*devices)
+    drain(*devices)
     assert all(all_counted(each.model.kv) for each in devices)
 
 
 def test_a_partial_flush_keeps_the_earlier_pages_and_checkpoints(three, exact) -> None:
     first = three[0].until(begin(three[0], PROMPT, 1), 1)
-    assert rested(*three)
+    drain(*three)
     for each in three:
-        each.model.kv.returns.note(C, time.monotonic() + RETURN_MARGIN_S)
+        each.model.kv.returns.note(C, each.model.kv.clock() + RETURN_MARGIN_S)
     longer = PROMPT + random_tokens(Random(1), 3 * PAGE_TOKENS)
     three[0].until(begin(three[0], longer, 1), 1)
-    assert rested(*three)
+    drain(*three)
     three[0].model.kv.flush(C)
     again = three[0].until(begin(three[0], longer, 4), 4)
     assert 0 < again.stats.reused <= len(first.prompt)

@@ -6,22 +6,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from coeld.engine.core.opener import POLL_S
 from coeld.engine.model.batch import RowCount
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
+from coeld.engine.model.limits import EngineLimits
 from coeld.engine.parallel.kv_copies.copier import Copier
 from coeld.engine.parallel.transport import frames
 from lab.engines.layouts import Span
-from lab.engines.span_devices import (
-    LAYERS,
-    A,
-    B,
-    C,
-    becomes,
-    copied,
-    random_tokens,
-    released,
-    routed,
-)
+from lab.engines.span_devices import LAYERS, A, B, C, drain, random_tokens, routed
+from lab.waiting import until
 from tests.harness.cached_turns import begin, finishes, turn
 
 FULL = 4 * PAGE_TOKENS
@@ -55,7 +48,7 @@ def intercept(device, kind, before) -> list:
 
 @pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)
 def test_a_stuck_bystander_delays_one_new_prompt_and_no_running_answer(
-    device, exact, no_copies, clock, thaw, route
+    device, exact, no_copies, cache_clock, thaw, route
 ) -> None:
     asked, other, stuck = routed([device(node, call_deadline_s=600) for node in (A, B, C)], route)
     listings = intercept(stuck, frames.ListCopies, thaw.wait)
@@ -63,9 +56,9 @@ def test_a_stuck_bystander_delays_one_new_prompt_and_no_running_answer(
     new = begin(asked, PROMPT)
     asked.until(running, 20)
     ranks = 2 if route is ROUTES["group"] else 1
-    assert becomes(lambda: len(listings) == ranks)
+    until(lambda: len(listings) == ranks)
     assert new.sequence is None
-    clock.now_s += 4 * 600
+    cache_clock.advance(4 * 600)
     assert finishes(asked)
     later = begin(asked, OTHER)
     assert finishes(asked)
@@ -73,13 +66,14 @@ def test_a_stuck_bystander_delays_one_new_prompt_and_no_running_answer(
     assert all(map(exact, (running, new, later)))
     assert (asked.failed, asked.scheduler.router.avoided) == ([], {})
     thaw.set()
-    assert becomes(lambda: not asked.model.fetcher.late() | other.model.fetcher.late())
+    until(lambda: not asked.model.fetcher.late() | other.model.fetcher.late())
 
 
+@pytest.mark.timing
 def test_the_next_turn_on_another_replica_is_cached_beside_a_stuck_one(
-    device, exact, no_copies, clock, thaw
+    device, exact, no_copies, thaw
 ) -> None:
-    stuck, first, second = routed([device(node) for node in (A, B, C)])
+    stuck, first, second = routed([device(node, call_deadline_s=2) for node in (A, B, C)])
     history = turn(first, PROMPT).tokens
     intercept(stuck, frames.CopyRequest, thaw.wait)
     request = turn(second, history + OTHER[:PAGE_TOKENS])
@@ -87,11 +81,11 @@ def test_the_next_turn_on_another_replica_is_cached_beside_a_stuck_one(
     assert exact(request)
 
 
-@pytest.mark.parametrize(("page_s", "reused_pages"), [(5.0, 4), (2.0, 1)])
+@pytest.mark.parametrize(("page_s", "reused_pages"), [(50.0, 4), (20.0, 1)])
 def test_pages_are_awaited_only_while_they_come_faster_than_they_are_computed(
-    device, exact, no_copies, clock, page_s, reused_pages
+    device, exact, no_copies, cache_clock, page_s, reused_pages
 ) -> None:
-    """Each page takes 4 s to arrive, which is within the call deadline."""
+    """Each page takes 40 s to arrive, which is within the call deadline."""
     holder, asked = routed([device(A), device(B)])
     turn(holder, PROMPT)
     allowed = threading.Semaphore(0)
@@ -100,34 +94,36 @@ def test_pages_are_awaited_only_while_they_come_faster_than_they_are_computed(
     request = begin(asked, PROMPT)
     asked.scheduler.turn()
     for page in range(min(4, reused_pages + 1)):
-        assert becomes(lambda page=page: len(fetches) > page)
-        clock.now_s += 4
-        assert becomes(lambda: not asked.scheduler._opener.next_poll_s)
+        until(lambda page=page: len(fetches) > page)
+        cache_clock.advance(40)
+        asked.model.board.clock.advance(max(POLL_S))
         asked.scheduler.turn()
         assert (request.sequence is None) == (page < reused_pages)
         allowed.release()
     assert finishes(asked)
     assert request.stats.reused == reused_pages * PAGE_TOKENS
     assert asked.model.fetcher.late() == ({A} if reused_pages < 4 else set())
+    cache_clock.advance(EngineLimits().fetch_retry_s)
+    assert not asked.model.fetcher.late()
     assert exact(request)
 
 
 def test_a_request_that_is_cancelled_during_its_fetch_leaves_nothing(
-    device, no_copies, clock, thaw
+    device, no_copies, thaw
 ) -> None:
     holder, asked = routed([device(A), device(B)])
     turn(holder, PROMPT)
     fetches = intercept(holder, frames.FetchCopy, lambda: len(fetches) < 2 or thaw.wait())
     request = begin(asked, PROMPT)
     asked.scheduler.turn()
-    assert becomes(lambda: len(fetches) == 2)
+    until(lambda: len(fetches) == 2)
     request.cancelled.set()
     asked.finish()
-    assert released(asked)
-    assert becomes(lambda: not any(each.name == "fetch" for each in threading.enumerate()))
+    drain(asked)
+    until(lambda: not any(each.name == "fetch" for each in threading.enumerate()))
 
 
-def test_a_device_that_starts_after_a_flush_fetches_what_came_since(device, clock) -> None:
+def test_a_device_that_starts_after_a_flush_fetches_what_came_since(device) -> None:
     holder, asked = device(A), device(B)
     holder.model.kv.flush()
     turn(holder, PROMPT)
@@ -136,13 +132,14 @@ def test_a_device_that_starts_after_a_flush_fetches_what_came_since(device, cloc
     assert turn(asked, PROMPT).stats.reused == FULL
 
 
-def test_the_copier_gives_up_on_a_stuck_standby(device, thaw, monkeypatch) -> None:
-    monkeypatch.setattr("coeld.engine.parallel.kv_copies.copier.REPLY_DEADLINES", 0.02)
-    stuck, owner = routed([device(A), device(B)], ROUTES["stage"])
+def test_the_copier_gives_up_on_a_stuck_standby(device, thaw) -> None:
+    hasty = EngineLimits(copy_reply_deadlines=0.002)
+    stuck, owner = routed([device(A), device(B, limits=hasty)], ROUTES["stage"])
     listings = intercept(stuck, frames.CopyRequest, thaw.wait)
     turn(owner, PROMPT[:70])
-    assert becomes(lambda: listings)
-    assert copied(owner)
+    until(lambda: listings)
+    drain(owner)
+    assert owner.model.copier.left_out == [A]
 
 
 @pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)
@@ -152,7 +149,7 @@ def test_pages_that_onnx_runtime_had_a_part_in_serve_no_native_route(device, exa
     asked = native if route else inexact
     assert turn(asked, PROMPT).stats.rows[RowCount.ONNXRUNTIME]
     assert turn(asked, PROMPT).stats.reused >= FULL
-    assert copied(*routed(devices))
+    drain(*routed(devices))
     request = turn(native, PROMPT)
     assert request.stats.reused == 0
     assert exact(request)
@@ -162,7 +159,7 @@ def test_a_running_answer_keeps_its_pages_when_a_native_standby_takes_over(devic
     asked, lost = routed([device(A), device(B)], ROUTES["stage"])
     lost.model.use_backend("onnxruntime")
     request = asked.until(begin(asked, PROMPT), 3)
-    assert copied(lost)
+    drain(lost)
     lost.close()
     asked.finish()
     assert request.stats.computed_tokens < len(PROMPT) + PAGE_TOKENS

@@ -69,6 +69,7 @@ def hasty():
 
 
 @pytest.mark.parametrize("rows", [1, 512], ids=["waiting", "sending"])
+@pytest.mark.timing
 def test_a_peer_that_answers_no_pings_has_failed(hasty, rows: int) -> None:
     with answering([]) as address, connect(hasty, address) as peer:
         with pytest.raises(PeerSlow, match="silent") as caught:
@@ -76,6 +77,7 @@ def test_a_peer_that_answers_no_pings_has_failed(hasty, rows: int) -> None:
         assert caught.value.node == SERVER
 
 
+@pytest.mark.timing
 def test_a_peer_that_answers_pings_but_never_finishes_is_given_up(
     server, pool, monkeypatch
 ) -> None:
@@ -147,6 +149,7 @@ def test_the_kernel_tells_the_speed_of_a_link(server, pool) -> None:
 
 
 @pytest.mark.parametrize("grouped", [False, True], ids=["pipeline", "group"])
+@pytest.mark.timing
 def test_a_peer_that_cannot_be_reached_is_reached_through_another(device, grouped: bool) -> None:
     devices = [device(A, lots=LOW, call_deadline_s=1.0), device(B, lots=HIGH if grouped else LOTS)]
     devices.append(device(C, lots=[]))

@@ -28,6 +28,7 @@ from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.routes import ChosenPath
 from lab.engines.span_devices import LOTS, A, following, random_tokens, table
 from lab.engines.trusted import engine, member, swarm
+from lab.waiting import WAIT_S
 from tests.harness.peer_ends import Multiplying, X, call, connect
 
 KEY = swarm()
@@ -47,7 +48,7 @@ def served(tmp_path: Path) -> Iterator[tuple[Introduction, PeerServer, SwarmList
 def caller(folder: Path, key: SwarmKey = KEY) -> Iterator[Peers]:
     identity, credentials = member(folder, key)
     trust = TlsTrust(str(credentials.path))
-    pool = Peers(Introduction(key.name, "m", identity.node, trust), 5.0)
+    pool = Peers(Introduction(key.name, "m", identity.node, trust), WAIT_S)
     try:
         yield pool
     finally:

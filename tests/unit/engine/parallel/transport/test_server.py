@@ -6,7 +6,6 @@ import resource
 import socket
 import struct
 import threading
-import time
 from random import Random
 
 import numpy as np
@@ -19,6 +18,7 @@ from coeld.engine.parallel.transport.frames import HEADER, FrameKind
 from coeld.engine.parallel.transport.server import PeerServer
 from coeld.errors import PeerError, PeerGone, PeerRefused
 from coeld.ids import NodeId
+from lab.waiting import WAIT_S, until
 from tests.harness.peer_ends import (
     CALLER,
     HIDDEN,
@@ -35,7 +35,7 @@ from tests.harness.peer_ends import (
 
 
 def raw(server: PeerServer) -> socket.socket:
-    return socket.create_connection((server.host, server.port), timeout=5)
+    return socket.create_connection((server.host, server.port), timeout=WAIT_S)
 
 
 def greeted(server: PeerServer) -> socket.socket:
@@ -55,13 +55,13 @@ def test_a_refusal_keeps_the_connection(server, pool) -> None:
 
 def test_a_device_with_other_numerics_is_told_the_remedy_and_named(server, caplog) -> None:
     with pytest.raises(PeerGone, match="install the same coeld"):
-        ask(Peers(introduction(CALLER, numerics=1), 1.0), server)
+        ask(Peers(introduction(CALLER, numerics=1), WAIT_S), server)
     assert "different logits" in caplog.text
 
 
 @pytest.mark.parametrize("wrong", [{"model": "other"}, {"swarm": "other"}])
 def test_a_device_with_another_model_or_swarm_is_turned_away(server, wrong) -> None:
-    pool = Peers(introduction(CALLER, **wrong), 1.0)
+    pool = Peers(introduction(CALLER, **wrong), WAIT_S)
     with pytest.raises(PeerGone, match="another"):
         ask(pool, server)
     pool.close()
@@ -73,10 +73,10 @@ def test_another_device_at_the_address_is_noticed(server, pool) -> None:
 
 
 def test_nobody_listening_is_gone_at_once(pool) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as placeholder:
-        address = placeholder.getsockname()
-    with pytest.raises(PeerGone):
-        connect(pool, address)
+    with socket.socket() as unheard:
+        unheard.bind(("127.0.0.1", 0))
+        with pytest.raises(PeerGone):
+            connect(pool, unheard.getsockname())
 
 
 def test_a_restarted_peer_is_called_over_a_new_connection(pool) -> None:
@@ -142,6 +142,7 @@ def test_a_peer_of_another_version_can_read_why_and_is_named_once_in_the_log(
     assert named.startswith("127.0.0.1 was refused")
 
 
+@pytest.mark.timing
 def test_a_peer_that_sends_half_a_frame_is_told_and_cut_off(server, monkeypatch) -> None:
     monkeypatch.setattr(serving, "FRAME_TIMEOUT_S", 0.1)
     with greeted(server) as sock:
@@ -150,6 +151,7 @@ def test_a_peer_that_sends_half_a_frame_is_told_and_cut_off(server, monkeypatch)
         assert sock.recv(1) == b""
 
 
+@pytest.mark.timing
 def test_a_peer_that_sends_byte_by_byte_is_cut_off_and_others_are_answered(
     server, pool, monkeypatch
 ) -> None:
@@ -170,6 +172,7 @@ def test_a_peer_that_sends_byte_by_byte_is_cut_off_and_others_are_answered(
     assert server.refused == 1
 
 
+@pytest.mark.timing
 def test_a_peer_that_never_reads_is_cut_off_and_others_are_answered(
     server, pool, monkeypatch
 ) -> None:
@@ -179,19 +182,14 @@ def test_a_peer_that_never_reads_is_cut_off_and_others_are_answered(
     with greeted(server) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         sock.settimeout(0.05)
-        end = time.monotonic() + 10
-        while server.refused == 0 and time.monotonic() < end:
-            try:
+
+        def is_cut_off() -> int:
+            with contextlib.suppress(OSError):  # it stops reading once its answers are stuck
                 sock.sendall(frame)
-            except TimeoutError:
-                pass  # nobody reads us either: its answers are stuck
-            except OSError:
-                break
             assert np.array_equal(ask(pool, server), X * 4)
-    end = time.monotonic() + 20
-    while server.refused == 0 and time.monotonic() < end:
-        assert np.array_equal(ask(pool, server), X * 4)
-    assert server.refused == 1
+            return server.refused
+
+        until(is_cut_off, poll_s=0.002)
 
 
 def test_requests_sent_at_once_are_answered_in_order(server, pool) -> None:
@@ -249,10 +247,7 @@ def test_closing_the_server_ends_its_threads() -> None:
     server.serve(introduction(SERVER), HIDDEN, Multiplying)
     sockets = [greeted(server) for _ in range(5)]
     server.close()
-    deadline = time.monotonic() + 20
-    while {*threading.enumerate()} - before and time.monotonic() < deadline:
-        threading.Event().wait(0.01)
-    assert {*threading.enumerate()} <= before
+    until(lambda: {*threading.enumerate()} <= before)
     for sock in sockets:
         sock.close()
 

@@ -14,10 +14,10 @@ from coeld.engine.parallel.transport.frames import MAGIC
 from coeld.engine.parallel.transport.peer import Peer
 from coeld.host import retransmission
 from lab.engines.span_devices import LOTS, A, B, following, table
+from lab.waiting import WAIT_S, until
 from tests.harness.peer_ends import CALLER, SERVER, Crowd, introduction
 
 KERNEL_S = 1.0
-TIMEOUT_S = 20.0
 
 
 @pytest.fixture
@@ -29,7 +29,6 @@ def crowd():
 
 def test_a_call_does_not_wait_for_the_kernel_to_connect_again(crowd) -> None:
     assert sockets.DIAL_S * sockets.DIALS_MAX == KERNEL_S, "the attempts fill the kernel's pause"
-    deadline_s = time.monotonic() + TIMEOUT_S
     connection = Peer(SERVER, crowd.address, introduction(CALLER))
     first = connection.sock
     assert connection._redial_at_s <= time.monotonic() + sockets.DIAL_S
@@ -37,12 +36,7 @@ def test_a_call_does_not_wait_for_the_kernel_to_connect_again(crowd) -> None:
     connection.pump()
     assert connection.sock is not first
     crowd.free()
-    arrived: list[socket.socket] = []
-    while not arrived:
-        assert time.monotonic() < deadline_s
-        left_s = min(max(0.0, connection._redial_at_s - time.monotonic()), KERNEL_S)
-        arrived = select.select([crowd.listener], [], [], left_s)[0]
-        connection.pump()
+    until(lambda: (connection.pump(), select.select([crowd.listener], [], [], 0)[0])[1])
     with crowd.listener.accept()[0] as accepted:
         connection.pump()
         assert accepted.recv(len(MAGIC)) == MAGIC
@@ -66,7 +60,7 @@ def test_an_earlier_attempt_that_connects_is_used_and_the_others_are_closed(crow
         first, connection.address = connection.sock, never.address
         later = [attempt(connection), attempt(connection)]
         crowd.free()
-        assert sockets.arrives(first, TIMEOUT_S, select.POLLOUT)
+        assert sockets.arrives(first, WAIT_S, select.POLLOUT)
         connection.pump()
         assert (connection.sock, connection.connected) == (first, True)
         assert [each.fileno() for each in later] == [-1, -1]

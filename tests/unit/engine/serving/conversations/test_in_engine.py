@@ -45,9 +45,9 @@ def test_a_rewritten_turn_is_prefilled_while_the_engine_is_idle(engine) -> None:
         {"role": "assistant", "content": "", "calls": [{"id": "1", "name": "read"}]},
         {"role": "tool", "content": passage("r", 200), "call_id": "1"},
     ]
-    before = engine.stats_when(bool)["kv_bytes"]
+    before = engine.stats()["kv_bytes"]
     text, _ = answer(engine, *history)
-    answered = engine.stats_when(bool)["kv_bytes"]
+    answered = engine.stats()["kv_bytes"]
     twice = answered + (answered - before) // 2
     engine.stats_when(lambda stats: stats["kv_bytes"] > twice and not stats["requests"])
     history += [{"role": "assistant", "content": text}, {"role": "user", "content": "Thanks."}]
