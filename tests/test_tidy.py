@@ -315,6 +315,15 @@ def test_what_runs_all_day_stays_small(modules: Sequence[str], heavy: Sequence[s
     assert done.stdout.strip() == "", f"import of {modules} pulls in {done.stdout.strip()}"
 
 
+def test_nothing_imports_a_test_file() -> None:
+    complaints([
+        f"{path}:{line}: imports {module}; shared code belongs in tests/harness/ or lab/"
+        for path in files_in("tests")
+        for module, line in imports(path)
+        if re.match(r"tests(\.\w+)*\.test_", module)
+    ])  # fmt: skip
+
+
 def test_files_and_functions_stay_short() -> None:
     found = []
     for path in [*sources(), *files_in("tests"), *files_in("lab")]:
