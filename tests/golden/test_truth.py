@@ -21,6 +21,7 @@ from coeld.importing.sources.catalogue import lookup
 from coeld.sizing.facts import CHUNK_TOKENS
 from lab import SWARM
 from lab.engines.layouts import Span, layout_of
+from lab.sizes import sized
 from lab.waiting import WAIT_S
 from tests.conftest import REAL_MODEL
 from tests.harness.engine import swarm_of, swarm_with_table
@@ -108,7 +109,7 @@ def shared(lots) -> dict[NodeId, list[Lot]]:
     }
 
 
-@pytest.mark.parametrize("prompts", [1, pytest.param(10, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("prompts", [1, pytest.param(sized(3, 10), marks=pytest.mark.slow)])
 def test_three_devices_say_what_one_device_says(real_store, prompts: int) -> None:
     """64 greedy tokens of each prompt: all the same, because all the bits are the same."""
     manifest = real_store.manifest(REAL_MODEL)

@@ -7,6 +7,7 @@ import pytest
 
 from coeld.compression.budget import WidthOption, hull, solve, steps
 from coeld.errors import BudgetTooSmall
+from lab.sizes import sized
 
 WIDTHS = (2, 3, 4, 8)
 
@@ -36,7 +37,7 @@ def best(items: list[list[WidthOption]], budget_bytes: int) -> float:
     return min(fitting)
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(sized(10, 60)))
 def test_it_is_off_the_best_by_no_more_than_one_step(seed: int) -> None:
     rng = Random(seed)
     items = random_items(rng, rng.randint(1, 5))

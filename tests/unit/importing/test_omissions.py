@@ -29,6 +29,7 @@ from lab.models.tiny_checkpoints import write_folder
 from lab.models.tiny_encoders import write_encoder, write_reranker
 from lab.models.tiny_files import write_gguf
 from lab.models.tiny_vision import write_seeing
+from lab.sizes import sized
 
 QUICK = {
     "tied": partial(write_folder, name="llama"),
@@ -48,7 +49,7 @@ SOURCES = QUICK | {
 CASES = [
     pytest.param(kind, seed, marks=() if kind in QUICK and not seed else pytest.mark.slow)
     for kind in SOURCES
-    for seed in range(6)
+    for seed in range(sized(2, 6))
 ]
 
 

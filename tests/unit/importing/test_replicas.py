@@ -31,6 +31,7 @@ from lab.daemons import hub_server
 from lab.models import random_minicpm5
 from lab.models.replicas import Replica, small
 from lab.models.tiny_hybrids import write_hybrid
+from lab.sizes import sized
 
 ENTRIES = [entry for entry in catalogue() if entry.quant]
 each_entry = pytest.mark.parametrize("entry", ENTRIES, ids=lambda entry: entry.name)
@@ -39,12 +40,13 @@ FOUR_PIS = read_fleet("4xraspberry-pi-5")
 IN_CI = [*(entry.name for entry in ENTRIES), "qwen3-coder-next:UD-IQ2_M"]
 TIMED_IN_CI = "qwen3-4b-instruct-2507", "olmoe-1b-7b"
 """The planner takes seconds for a model with many experts."""
+LISTED = [file for entry in ENTRIES for file in listed_files(entry)]
+ONE_PER_TYPE = {file.quant: file for file in LISTED if file.variant_of}.values()
 FILES = [
     *(pytest.param(lookup(name), name in TIMED_IN_CI, id=name) for name in IN_CI),
     *(
         pytest.param(file, True, id=f"{file.typed_name}-timed", marks=pytest.mark.slow)
-        for entry in ENTRIES
-        for file in listed_files(entry)
+        for file in sized([*ENTRIES, *ONE_PER_TYPE], LISTED)
     ),
 ]
 EXACT = "experts", "top_k", "slices", "stripes", "shards", "expert_weights", "attention_weights"

@@ -17,6 +17,7 @@ from coeld.trust import swarm_key
 from coeld.trust.join_token import Token, new_token
 from lab.waiting import until_async
 from tests.harness.joining import HOST, Device, Home, minted, united
+from tests.harness.seeds import seeds
 
 
 async def two_members(house: Home) -> tuple[Device, Device, Token]:
@@ -56,9 +57,7 @@ def test_devices_that_start_together_form_one_swarm(run, caplog: pytest.LogCaptu
     assert token.record.password not in caplog.text
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 20))]
-)
+@pytest.mark.parametrize("seed", seeds(range(20), quick=1))
 def test_all_end_in_the_oldest_swarm_however_they_know_of_each_other(run, seed: int) -> None:
     token, rng = new_token(time.time(), 3600, founds=True), Random(seed)
 

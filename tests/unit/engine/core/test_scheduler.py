@@ -18,6 +18,7 @@ from coeld.sizing.facts import CHUNK_TOKENS
 from lab.engines.clocks import PASS_S, TOKEN_S
 from lab.engines.span_devices import CHAIN, PROMPT, A, B, C, D, gathered, random_tokens, routed
 from tests.harness.logits import Recording
+from tests.harness.seeds import seeds
 
 
 @pytest.fixture
@@ -105,7 +106,7 @@ def test_a_cancelled_prompt_stays_cached_as_far_as_it_was_computed(device) -> No
     assert retry.stats.reused == reports[0].cached_tokens == abandoned.computed == CHUNK_TOKENS
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(range(6), quick=3))
 def test_logits_do_not_depend_on_neighbours_placement_or_drafts(device, seed: int) -> None:
     rng, devices, requests = Random(seed), [device(node) for node in (A, B, C)], []
     asked = (gathered(devices) if seed % 3 == 2 else routed(devices, CHAIN * (seed % 3)))[0]

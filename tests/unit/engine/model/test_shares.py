@@ -20,6 +20,7 @@ from coeld.store.shape import SHARDED, attention_bytes, tensor_bytes
 from coeld.store.store import Store
 from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import write_folder
+from lab.sizes import sized
 
 
 def dealt(holders: Sequence[int], works: Sequence[int]) -> list[int]:
@@ -83,7 +84,7 @@ def test_the_busiest_hands_over_what_dealing_gave_it_too_much() -> None:
     assert Counter(balanced(holders, works)) == {0: 2, 1: 2, 2: 2}
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(sized(10, 40)))
 def test_for_one_row_the_kernels_balance_experts_as_python_does(seed: int) -> None:
     rng, balance = Random(seed), ctypes.CDLL(library()).coeld_balance
     balance.argtypes = [ctypes.c_void_p] * 2 + [ctypes.c_int64] + [ctypes.c_void_p] * 2

@@ -39,7 +39,7 @@ def three(device):
     return routed([device(node) for node in (A, B, C)], CHAIN)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(range(12), quick=5))
 def test_any_route_gives_the_tokens_of_one_device(device, expected, seed: int) -> None:
     route = random_route(Random(seed))
     devices = routed([device(node) for node in (A, B, C)], route)
@@ -112,7 +112,7 @@ def test_a_replay_stops_before_the_stages_that_have_its_tokens(three, device) ->
     assert len(request.stalls.durations_s) == 1
 
 
-@pytest.mark.parametrize("seed", seeds(range(12), quick=4))
+@pytest.mark.parametrize("seed", seeds(range(12), quick=2))
 def test_new_routes_and_lost_caches_leave_all_answers_as_they_are(device, seed: int) -> None:
     """With an odd seed, every new route is taken at once."""
     limits = EngineLimits(replay_s_max=math.inf) if seed % 2 else None

@@ -16,6 +16,7 @@ from lab.models.importing import import_file
 from lab.models.tiny_gguf import write_tiny_llama
 from tests.harness.chat_models import closing_bias
 from tests.harness.engine import Engine
+from tests.harness.seeds import seeds
 
 NAMES = ("a", "city", "unit_2", "größe", "is open")
 CLOSING: dict[int, float] = {}
@@ -93,7 +94,7 @@ def tool(name: str, schema: dict[str, Any], **fields: Any) -> dict[str, Any]:
     return {"type": "function", "function": {"name": name, "parameters": schema, **fields}}
 
 
-SEEDS = [*range(5), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(5, 200))]
+SEEDS = seeds(range(200), quick=5)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

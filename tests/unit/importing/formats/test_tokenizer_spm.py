@@ -18,6 +18,7 @@ from coeld.errors import BadModelFile
 from coeld.importing.formats.gguf_vocabulary import read_vocabulary
 from coeld.store.store import Store
 from coeld.wire.requests import GenerationRequest, Message
+from lab.sizes import sized
 from tests.harness.chat_models import derived
 
 TEXT = Path(__file__).parents[3] / "golden/text.txt"
@@ -88,7 +89,7 @@ def texts(seed: int) -> list[str]:
     ]
 
 
-@pytest.mark.parametrize("seed", range(50))
+@pytest.mark.parametrize("seed", range(sized(10, 50)))
 def test_texts_become_the_tokens_that_sentencepiece_finds(both, seed: int) -> None:
     model, tokenizer = both
     for text in texts(seed):

@@ -20,7 +20,7 @@ def holds(table, keys: list[int]) -> bool:
     return found == [hash(tuple(keys[: at + 1])) for at in range(table.length)]
 
 
-@pytest.mark.parametrize("seed", seeds(range(30), quick=8))
+@pytest.mark.parametrize("seed", seeds(range(30), quick=4))
 def test_a_sequence_always_finds_its_own_prefix_and_every_byte_is_counted(tiny, seed) -> None:
     rng, kv, live, history = Random(seed), KVCache(tiny), {}, [[]]
     share = share_of(kv, tiny)

@@ -19,6 +19,7 @@ from lab.engines.span_devices import (
     random_tokens,
     routed,
 )
+from lab.sizes import sized
 from lab.waiting import until
 from tests.harness.seeds import seeds
 
@@ -73,7 +74,7 @@ def test_a_request_that_forbids_it_neither_uses_the_cache_nor_leaves_anything(sw
     assert (turn(swarm[0], SYSTEM).stats.reused, swarm[0].ask(6, SYSTEM).stats.reused) == (0, 0)
 
 
-@pytest.mark.parametrize("seed", seeds(range(15), quick=4))
+@pytest.mark.parametrize("seed", seeds(range(15), quick=2))
 def test_whatever_happens_between_turns_the_tokens_are_those_of_one_device(device, seed) -> None:
     rng, devices, alone = Random(seed), [device(node) for node in (A, B, C)], device(D)
     said = [[*SYSTEM[: rng.randrange(140)], *random_tokens(rng, 9)] for _ in range(3)]
@@ -136,7 +137,8 @@ def test_the_least_recently_used_prefix_gives_way(swarm) -> None:
 
 def test_growing_requests_are_preempted_and_all_answered_within_the_limit(swarm, device) -> None:
     limit(swarm, 5)
-    requests = [swarm[0].submit(150, [10 + n] * 9, cache_prompt=n % 2 == 0) for n in range(8)]
+    numbers = range(sized(4, 8))
+    requests = [swarm[0].submit(150, [10 + n] * 9, cache_prompt=n % 2 == 0) for n in numbers]
     while swarm[0].scheduler.active:
         swarm[0].scheduler.turn()
         assert all(each.model.kv.bytes <= each.model.kv.limit_bytes for each in swarm)

@@ -20,6 +20,7 @@ from coeld.store.store import free_bytes
 from coeld.wire.health import DISK_STALL_S
 from lab.engines.layouts import Span
 from lab.engines.span_devices import GROUP, LAYERS, A, B, C, drain, random_tokens, routed
+from lab.sizes import sized
 from lab.waiting import until
 from tests.harness.cached_turns import begin, coverage, resumes_at, turn
 from tests.harness.kv_pages import all_counted
@@ -261,7 +262,7 @@ def test_a_read_that_stalls_is_waited_for_unless_computing_is_faster(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", range(sized(1, 2)))
 def test_whatever_moves_to_the_disk_during_a_loss_the_logits_stay(
     spilling, route, exact, monkeypatch, seed
 ) -> None:

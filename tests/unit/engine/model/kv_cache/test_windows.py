@@ -15,6 +15,7 @@ from tests.harness.cached_turns import (
     turn,
 )
 from tests.harness.kv_pages import all_counted
+from tests.harness.seeds import seeds
 from tests.harness.tiny_stores import store_fixture
 
 LONG = random_tokens(Random(0), 24 * PAGE_TOKENS + 9)
@@ -110,7 +111,7 @@ def test_rejected_drafts_leave_no_trace(swarm, exact) -> None:
     check_rejected_drafts(swarm, exact, LONG[:50])
 
 
-@pytest.mark.parametrize("seed", [pytest.param(n, marks=SLOW) for n in range(8)])
+@pytest.mark.parametrize("seed", seeds(range(8), quick=0, usual=5))
 def test_whatever_is_evicted_the_logits_are_those_of_one_device(device, exact, monkeypatch, seed):
     monkeypatch.setattr("coeld.engine.model.kv_cache.checkpoints.BATCH_TOKENS_MAX", 0)
     check_random_moves_and_evictions(device, exact, LONG, seed)

@@ -32,6 +32,7 @@ from lab.engines.span_devices import (
     routed,
     table,
 )
+from lab.sizes import sized
 from lab.waiting import until
 from tests.harness.cached_turns import begin, coverage, resumes_at, turn
 from tests.harness.kv_pages import all_counted
@@ -281,7 +282,7 @@ def test_a_standby_keeps_no_more_than_the_owner_and_then_no_connection(
 
 
 @SLOW
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(sized(2, 4)))
 def test_whatever_is_lost_or_evicted_while_copies_travel_the_logits_stay(
     device, exact, seed
 ) -> None:

@@ -25,6 +25,7 @@ from coeld.engine.parallel.transport.frames import HEADER, FrameKind
 from coeld.errors import FrameError
 from coeld.sizing.shares import GROUP_MAX
 from coeld.wire.layout import Block
+from lab.sizes import sized
 
 NUMBERS = (0, 1, 2, 3, 4, 7, 127, 128, 255, 256, 511, 512, 513, 1023, 1024, 4095, 4096, 4097)
 LARGE = (0x7FFF, 0x8000, 0xFFFF, 1 << 16, 1 << 20, (1 << 26) + 1, 1 << 31, (1 << 32) - 1)
@@ -210,7 +211,10 @@ def fuzz(count: int, seed: int) -> Counter[str]:
 
 @pytest.mark.parametrize(
     ("count", "seed"),
-    [(10_000, 1), *(pytest.param(200_000, seed, marks=pytest.mark.slow) for seed in range(2, 7))],
+    [
+        (10_000, 1),
+        *(pytest.param(200_000, seed, marks=pytest.mark.slow) for seed in range(2, sized(3, 7))),
+    ],
 )
 def test_damaged_frames_are_refused_or_keep_their_promises(count: int, seed: int) -> None:
     seen = fuzz(count, seed)

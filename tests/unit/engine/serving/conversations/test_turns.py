@@ -20,6 +20,7 @@ from coeld.engine.serving.text.tokenizer import Context, ModelText
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.store import Store
 from coeld.wire.requests import Call, GenerationRequest, Message, PromptProgress, Tool
+from lab.sizes import sized
 from tests.harness.chat_models import (
     NAMES,
     QWEN,
@@ -136,7 +137,7 @@ def converse(text: ModelText, protocol: str, seed: int, clock, idles: bool = Tru
         history += [answer, Turn("tool" if calls else "user", [passage(step + 1)], call_id=ident)]
 
 
-@pytest.mark.parametrize("seeds", [1, pytest.param(16, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [1, pytest.param(sized(4, 16), marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", [*NAMES, *SWITCHES])
 def test_only_what_is_appended_is_prefilled(text_of, clock, name: str, seeds: int) -> None:
     text, first = text_of(name), sum(name.encode())

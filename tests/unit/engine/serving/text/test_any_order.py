@@ -21,6 +21,7 @@ from coeld.errors import BadRequest
 from coeld.store.store import Store
 from coeld.wire.requests import GenerationRequest, Message
 from lab.models.chat_formats import CHATML, MINICPM5, QWEN4
+from lab.sizes import sized
 from tests.harness.chat_models import ALL_CALLS, NAMES, TOOLS, derived, scripted, turns
 
 SYSTEM_IN_FIRST_TURN = (
@@ -81,7 +82,9 @@ def random_request(random: Random) -> tuple[GenerationRequest, list[str], list[s
 
 
 @pytest.mark.parametrize("name", [*NAMES, *TEMPLATES])
-@pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 600), marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "seeds", [range(20), pytest.param(range(20, sized(100, 600)), marks=pytest.mark.slow)]
+)
 def test_every_text_reaches_the_prompt(family, templated, name: str, seeds: range) -> None:
     text = templated(TEMPLATES[name]) if name in TEMPLATES else family(name)
     for seed in seeds:

@@ -13,6 +13,7 @@ from coeld.engine.core.sampler import Sampler
 from coeld.engine.serving.text.call_mask import CallMask
 from coeld.engine.serving.text.masks import Mask
 from coeld.wire.requests import OutputFormat
+from lab.sizes import sized
 from tests.harness.chat_models import NAMES, CollectedAnswer, generated
 from tests.harness.chat_requests import ASK, INTEGER, STRING, formed, object_of, offering
 from tests.harness.interrupted_answers import check_cuts
@@ -148,7 +149,7 @@ def test_a_value_of_the_wrong_type_is_left_to_the_grammar(family, choice: str) -
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("count", [2, pytest.param(30, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [2, pytest.param(sized(10, 30), marks=pytest.mark.slow)])
 def test_mending_delivers_a_required_call_whenever_the_plain_grammar_does(
     family, monkeypatch, name: str, count: int
 ) -> None:

@@ -12,6 +12,7 @@ from coeld.wire.requests import OutputFormat
 from tests.harness.chat_models import FAMILIES, closing_bias
 from tests.harness.chat_requests import ASK, INTEGER, STRING, object_of, offering
 from tests.harness.interrupted_answers import check_cuts
+from tests.harness.seeds import seeds
 from tests.harness.tool_calls import TEXTS, printed, random_calls, slipped, written
 
 SCHEMA = object_of("a", "b", a=STRING, b=INTEGER)
@@ -41,9 +42,7 @@ def test_a_sampled_answer_goes_on_with_the_same_output(family, monkeypatch, kind
 
 
 @pytest.mark.parametrize("name", FAMILIES)
-@pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 9))]
-)
+@pytest.mark.parametrize("seed", seeds(range(9), quick=1, usual=3))
 def test_a_mended_call_is_mended_again(family, monkeypatch, name, seed) -> None:
     text, random, seen, choose = family(name), Random(f"{name} {seed}"), [], Sampler.choose
     ask, calls = random_calls(random, text, TEXTS)

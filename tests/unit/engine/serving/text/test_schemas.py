@@ -15,6 +15,7 @@ from coeld.engine.serving.text.schemas import ENFORCED
 from coeld.engine.serving.text.tokenizer import ModelText
 from coeld.errors import BadRequest
 from coeld.wire.requests import OutputFormat, Tool
+from lab.sizes import sized
 from tests.harness.chat_models import Forbidden, scripted
 from tests.harness.chat_requests import ASK, INTEGER, STRING, object_of
 from tests.harness.tool_calls import gemma
@@ -259,7 +260,7 @@ def mangled(random: Random, depth: int = 0) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", ["qwen", "qwen-coder", "lfm", "gemma", "minicpm"])
-@pytest.mark.parametrize("count", [30, pytest.param(600, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [30, pytest.param(sized(100, 600), marks=pytest.mark.slow)])
 def test_a_malformed_schema_never_prevents_a_text_answer(family, name: str, count: int) -> None:
     for seed in range(count):
         ask = replace(ASK, tools=(Tool(name="f", parameters=mangled(Random(seed))),))

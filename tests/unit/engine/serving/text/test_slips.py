@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 from coeld.engine.serving.text.strings import FORMATS
+from lab.sizes import sized
 from tests.harness.chat_models import NAMES, Forbidden, scripted
 from tests.harness.chat_requests import object_of, offering
 from tests.harness.tool_calls import (
@@ -51,7 +52,7 @@ def check_slip(text, seed: str) -> str:
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("check", [check_printed, check_slip])
-@pytest.mark.parametrize("count", [3, pytest.param(40, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [3, pytest.param(sized(10, 40), marks=pytest.mark.slow)])
 def test_a_call_is_read_as_it_was_meant_or_not_at_all(family, name: str, check, count) -> None:
     for seed in range(count):
         check(family(name), f"{name} {seed}")

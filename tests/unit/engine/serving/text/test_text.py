@@ -20,6 +20,7 @@ from coeld.store.chat_template import compile_template
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from coeld.wire.requests import GenerationRequest, Message
+from lab.sizes import sized
 from tests.harness.chat_models import CONTEXT, turns
 
 
@@ -50,7 +51,7 @@ def encode_chat(text: ModelText, messages: list[Message], context: int | None = 
     return text.tokens(prompt_of(text, GenerationRequest(messages=tuple(messages))), context)
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(sized(10, 60)))
 def test_streamed_text_equals_the_whole_cut_at_the_first_stop(text, seed: int) -> None:
     rng = Random(seed)
     words = ["the", " other", "日本", "é", "\n", "aab", "ab", " ", "🎉", "12"]
