@@ -11,7 +11,7 @@ from coeld.settings.config import Config
 from coeld.settings.network import Broker, NetworkSettings, SwarmSettings
 from coeld.swarm.events import Event, MessageReceived, NeighbourLost
 from coeld.wire.records import Beat
-from lab.waiting import WAIT_S, until_async
+from lab.waiting import WAIT_S
 
 
 def url(broker: Broker) -> str:
@@ -91,6 +91,3 @@ async def linked(*stations: Station) -> None:
             for station in stations:
                 await station.bus.publish(station.beat())
             await asyncio.sleep(0.02)
-
-
-eventually = until_async

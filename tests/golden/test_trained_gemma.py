@@ -80,7 +80,7 @@ def test_a_killed_device_does_not_change_the_text(store, window, tmp_path, monke
         for device, port in zip(devices, ports, strict=True):
             device.configure(port, ports[0], driver.budget_mb(3, NAME), threads=1)
             device.start()
-        driver.wait_quiet(devices)
+        driver.drain(devices)
         driver.check_swarm(devices)
         routes = devices[0].status()["node"]["routes"]
         victim = next(d for d in devices if d.status()["node"]["me"] in routes["primary"])

@@ -8,6 +8,7 @@ from coeld.engine.core.drafter import Drafter
 from coeld.engine.core.request import Request
 from coeld.engine.core.sampler import Likely
 from coeld.engine.serving.bench.measure import TokenCollector
+from lab.engines.clocks import ManualClock
 
 
 class SureDrafter(Drafter):
@@ -22,4 +23,7 @@ def test_a_draft_is_shorter_the_more_a_token_costs(verifying, predicting, length
     """A new drafter expects 7/8 of its sure tokens to be right, and 70 % of all. So after n sure
     ones, another gains 0.7 * (7/8)**n tokens."""
     request = Request("r", [1], 50, TokenCollector())
-    assert SureDrafter(None)._predict(request, None, verifying, predicting) == [7] * length
+    assert (
+        SureDrafter(None, ManualClock())._predict(request, None, verifying, predicting)
+        == [7] * length
+    )
