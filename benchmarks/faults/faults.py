@@ -15,38 +15,25 @@ undisturbed swarm, every device repeats it and becomes ready, and these counts k
 A scene says where its limits differ. The pause is the longest gap between two pieces, or the time
 until the error if the entry dies. It decides nothing; a second table has its medians by role.
 
-With --random, schedules of random faults instead, in real time (lab.daemons.chaos). Exit
-status 1 if a promise is broken, or if a scene does not come to its end.
+The exit status is 1 if a row fails, or if a scene does not come to its end.
 """
 
 import argparse
-import os
 import signal
 import sys
-import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
 from benchmarks.faults import fault_scenes
 from benchmarks.faults.fault_bench import COLUMNS, Role, Row
 from benchmarks.faults.long_scenes import LONG_SCENES
-from lab.daemons import chaos, driver
+from benchmarks.faults.scratch import scratch
+from lab.daemons import driver
 from lab.daemons.agents import Daemon
 from lab.network import missing
 
 SCENES = fault_scenes.SCENES | LONG_SCENES
-
-
-@contextmanager
-def scratch(keep: Path | None) -> Iterator[Path]:
-    if keep is not None:
-        yield keep
-        return
-    with tempfile.TemporaryDirectory(prefix="coeld-faults-") as folder:
-        yield Path(folder)
 
 
 def print_cells(*cells: str, is_header: bool = False) -> None:
@@ -83,21 +70,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/faults", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=SCENES, default=list(SCENES))
     parser.add_argument("--keep", type=Path, help="a folder for logs that stays")
-    parser.add_argument(
-        "--cuts", action="store_true", help="random faults with swarm.spans = false"
-    )
-    parser.add_argument("--random", type=int, metavar="N", help="schedules of random faults")
-    parser.add_argument(
-        "--minutes",
-        type=float,
-        default=0,
-        metavar="M",
-        help="with five devices as many such schedules as begin in M minutes; memory stays flat",
-    )
     parser.add_argument("--model", default=driver.GRANITE, help="the scenes are sized for Granite")
-    parser.add_argument(
-        "--seed", type=int, default=0, help="of the node ids and the first schedule"
-    )
+    parser.add_argument("--seed", type=int, default=0, help="of the node ids")
     arguments = parser.parse_args()
     if reason := missing():
         print(f"{reason}.", file=sys.stderr)
@@ -105,16 +79,6 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
     driver.install(arguments.model)
     Daemon.id_seed = arguments.seed
-    if arguments.cuts and (arguments.random or arguments.minutes):
-        os.environ["COELD_SWARM_SPANS"] = "false"
-    if arguments.random or arguments.minutes:
-        with scratch(arguments.keep) as folder:
-            seeds = range(arguments.seed, arguments.seed + (arguments.random or 0))
-            try:
-                return int(not chaos.report(folder, seeds, arguments.minutes, arguments.model))
-            except driver.Failed as exc:
-                print(exc, file=sys.stderr)
-                return 1
     print_cells(*COLUMNS, is_header=True)
     rows, began_s = list[Row](), time.monotonic()
     with scratch(arguments.keep) as folder:

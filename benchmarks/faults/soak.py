@@ -1,44 +1,46 @@
 """Five devices of an encrypted swarm live as in a household, only with far more bad luck.
 
-In each round something happens in the middle of an answer: a fault, or a device leaves or is
-removed, and joins again. When the swarm is whole another question is asked, and all rest. Every
-question has to get the text of the undisturbed swarm, or a refusal that says why; and processes
-that live all the time have at most 2 % more memory and handles in the last quarter than in the
-second (the least of each: what comes and goes with routes is no leak). No log may hold a traceback.
-At the end the devices are stopped and timed: each must exit with 0 and leave no process behind.
-Exit status 1 if that is not so.
+In each round there are random faults, or a device leaves or is removed, and joins again. Meanwhile
+each question must get the text of the undisturbed swarm, or a refusal that says why. When the swarm
+has healed, every device must give the right answer (lab/daemons/chaos.py has all checks).
+
+Processes that live all the time may have at most 2 % more memory and handles in the last quarter
+than in the second (the least of each: what comes and goes with routes is no leak). No log may hold
+a traceback. At the end each device must exit with 0, and leave no process behind.
+The exit status is 1 if any of that is not so.
 """
 
 import argparse
 import json
-import os
 import signal
 import sys
 import time
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections import defaultdict
+from collections.abc import Sequence
 from pathlib import Path
 from random import Random
-from threading import Event
-from typing import NamedTuple
 
-from benchmarks.faults.faults import scratch
-from coeld.host.memory import anonymous_bytes
+from benchmarks.faults.scratch import scratch, use_model
 from lab.daemons import driver
-from lab.daemons.chaos import wait_disconnected
-from lab.daemons.disasters import DEADLY, LOCAL, Disaster, Havoc
-from lab.daemons.household import PATIENCE_S, HomeDevice, household, settle, unite
-from lab.daemons.lab_swarm import Size, Transcript, transcribe
+from lab.daemons.chaos import Chaos, ChaosDevice, Held
+from lab.daemons.disasters import schedule
+from lab.daemons.household import HomeDevice, household, settle, unite
+from lab.daemons.lab_swarm import transcribe
+from lab.daemons.referee import PROMPTS, TOKENS
+from lab.models import small_moe
 from lab.network import missing
+from lab.sizes import sized
+from lab.waiting import until
 
 DEVICES = 5
-PROMPTS = ("Why is the sky blue?", "Name three colours.", "How do I boil an egg?")
-TOKENS = 24
+"""The last one is killed, and the one before it leaves, so the others' processes grow old."""
 ROUND_S = 45.0
 REST_S = 10.0
-"""At least, before sizes are taken."""
-HAPPENINGS = (*LOCAL, "loss", "leave", "leave", "remove")
+"""Sizes are taken after at least so long a rest."""
+SAMPLES = 3
+"""The least counts: the connection that has just read the status may still be open."""
+MOVES = {1: "leave", 4: "remove", 7: "leave"}
+"""These take the place of faults in the rounds whose seeds end with such a digit."""
 FLAT = 1.02
 LONG_RESTS = 3 / 8, 1.0
 """At these fractions of the run, one in each quarter that is compared, kept connections expire."""
@@ -50,96 +52,58 @@ if sys.version_info < (3, 12):  # 3.12 would never free these strings
 """
 
 
-class Held(NamedTuple):
-    """By one process."""
-
-    memory_mb: float
-    """Without pages of files, which the kernel takes and gives; of an engine, without the weights
-    and caches that it accounts for: they move."""
-    handles: int
+History = dict[tuple[str, int], list[Held]]
+"""Has what each process held after each round, by its name and id."""
 
 
-class Soak:
-    """The last device is the one that is killed, the one before it leaves: so the processes of the
-    others grow old."""
+class SoakDevice(ChaosDevice):
+    def command(self, *words: str | Path) -> list[str | Path]:
+        """Start with CPython's table of interned strings at its final size.
 
-    def __init__(self, devices: list[HomeDevice], rng: Random) -> None:
-        self._devices, self._rng = devices, rng
-        self._texts = {prompt: transcribe(devices[0], prompt, TOKENS).text for prompt in PROMPTS}
-        for device in devices:
-            warm_up(device)
-        self.questions: Counter[str] = Counter()
-        self.held: defaultdict[tuple[str, int], list[Held]] = defaultdict(list)
-        """After each round, by name and pid."""
+        pathlib interns the parts of each path. That uses up the table's free entries after about
+        40 minutes, and it then grows by 0.96 MB, once. That alone is 1.9 % of an agent.
+        """
+        command = super().command(*words)
+        with (self.folder / "site" / "sitecustomize.py").open("a") as file:
+            file.write(SITECUSTOMIZE)
+        return command
 
-    def live(self, what: str) -> str:
-        """One round, but for its rest; what came of it."""
-        asked, other = self._rng.sample(self._devices[:-2], 2)
-        prompt, begun = self._rng.choice(PROMPTS), Event()
-        with ThreadPoolExecutor(1) as beside:
-            transcript = beside.submit(
-                transcribe, asked, prompt, TOKENS, lambda _pieces: begun.set()
-            )
-            transcript.add_done_callback(lambda _: begun.set())
-            begun.wait()
-            if what in ("leave", "remove"):
-                self._go_and_come(self._devices[-2], other, removed=what == "remove")
-            else:
-                self._fault(what, self._devices[-1] if what in DEADLY else other, asked)
-        settle(self._devices)
-        after = transcribe(self._rng.choice(self._devices), prompt, TOKENS)
-        return ", then ".join(self._judge(each, prompt) for each in (transcript.result(), after))
 
-    def _go_and_come(self, device: HomeDevice, inviter: HomeDevice, removed: bool) -> None:
-        if removed:
-            inviter.coeld("remove", device.name)
-        device.coeld("leave")
-        device.wait(lambda status: not status["network"]["encrypted"])
-        settle([each for each in self._devices if each is not device])
-        device.join(inviter)
-
-    def _fault(self, kind: str, victim: HomeDevice, other: HomeDevice) -> None:
-        disaster = Disaster(kind, victim.name, other.name, 0.0, self._rng.uniform(0.5, 6.0))
-        havoc = Havoc(self._devices)
-        havoc.begin(disaster)
-        time.sleep(disaster.lasts_s)
-        havoc.end(disaster)
-
-    def _judge(self, transcript: Transcript, prompt: str) -> str:
-        if transcript.reason:
-            verdict = "answered" if transcript.text == self._texts[prompt] else "WRONG"
+def play_round(chaos: Chaos, seed: int, spared: int) -> None:
+    rng, devices, move = Random(seed), chaos.devices, MOVES.get(seed % 10)
+    disasters = schedule(rng, [device.name for device in devices], spared=spared)
+    driver.print_now(f"{seed:4}  {move or '; '.join(map(str, disasters))}")
+    known = len(chaos.referee.broken)
+    with chaos.round():
+        if move:
+            go_and_come(devices, rng.choice(devices[:-2]), is_removed=move == "remove")
         else:
-            verdict = (
-                "refused" if transcript.refused and '"message"' in transcript.error else "LOST"
-            )
-        self.questions[verdict] += 1
-        return (
-            verdict
-            if verdict == "answered"
-            else f"{verdict} ({transcript.error or transcript.text})"
-        )
-
-    def measure(self) -> None:
-        for device in self._devices:
-            status = device.wait(lambda status: status["engine"]["stats"])
-            stats = status["engine"]["stats"]
-            moving = sum(stats[f"{what}_bytes"] for what in ("weights", "kv", "guest_kv"))
-            for part, apart_bytes in (("agent", 0), ("engine", moving - stats["mapped_bytes"])):
-                pid = status[part]["pid"]
-                held = Held((anonymous_bytes(pid) - apart_bytes) / 1e6, handles(pid))
-                self.held[f"{device.name} {part}", pid].append(held)
+            chaos.play(disasters)
+    for promise in chaos.referee.broken[known:]:
+        driver.print_now(f"      {promise}")
 
 
-def presize_interned_strings(folder: Path) -> None:
-    """Make later processes start with CPython's table of interned strings at its final size.
+def go_and_come(devices: Sequence[HomeDevice], inviter: HomeDevice, is_removed: bool) -> None:
+    device = devices[-2]
+    if is_removed:
+        inviter.coeld("remove", device.name)
+    device.coeld("leave")
+    device.wait(lambda status: not status["network"]["encrypted"])
+    settle([each for each in devices if each is not device])
+    device.join(inviter)
 
-    pathlib interns the parts of each path. That uses up the table's free entries after about
-    40 minutes, and it then grows by 0.96 MB, once. That alone is 1.9 % of an agent.
-    """
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "sitecustomize.py").write_text(SITECUSTOMIZE)
-    paths = str(folder.absolute()), os.environ.get("PYTHONPATH")
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+
+def measure(devices: Sequence[ChaosDevice], history: History) -> None:
+    samples = defaultdict(list)
+    for device in [*devices] * SAMPLES:
+        for process, held in device.held():
+            samples[process].append(held)
+    for process, some in samples.items():
+        history.setdefault(process, []).append(least(some))
+
+
+def least(some: Sequence[Held]) -> Held:
+    return Held(*map(min, zip(*some, strict=True)))
 
 
 def warm_up(device: HomeDevice) -> None:
@@ -147,46 +111,26 @@ def warm_up(device: HomeDevice) -> None:
     a request with an integer beyond 64 bits cannot be forwarded. Raises driver.Failed."""
     transcribe(device, PROMPTS[0], TOKENS)
     local = {"chat_template_kwargs": {"unused": 2**64}}
-    *_, last = driver.stream(device.socket, PROMPTS[0], TOKENS, **local)
+    *_, last = driver.stream(device.socket, PROMPTS[0], TOKENS, model=device.model, **local)
     if last["usage"]["x_coeld"]["coordinator"] != device.name:
         raise driver.Failed(f"{device.name} has not coordinated its first answer")
-
-
-def handles(pid: int) -> int:
-    """The minimum of a few counts: the connection that just read the status may still be open."""
-    counts = []
-    for _ in range(5):
-        time.sleep(0.05)
-        counts.append(Size.of(pid).files)
-    return min(counts)
-
-
-def happenings(rng: Random) -> Iterator[str]:
-    """All of them, again and again in another order."""
-    while True:
-        yield from rng.sample(HAPPENINGS, len(HAPPENINGS))
 
 
 def is_flat(name: str, held: Sequence[Held]) -> bool:
     """Prints its row."""
     quarter = max(1, len(held) // 4)
-    early, late = held[: 2 * quarter][-quarter:], held[-quarter:]
-    floors = (map(min, zip(*some, strict=True)) for some in (early, late))
-    pairs = list(zip(*floors, strict=True))
+    early, late = least(held[: 2 * quarter][-quarter:]), least(held[-quarter:])
+    pairs = (early.memory_mb, late.memory_mb), (early.handles, late.handles)
     flat = all(after <= FLAT * before for before, after in pairs)
     cells = " | ".join(f"{before:.4g} to {after:.4g}" for before, after in pairs)
     print(f"| {name} | {cells} | {'flat' if flat else 'GROWS'} |")
     return flat
 
 
-def report(soak: Soak) -> bool:
-    """Whether all promises were kept."""
-    rounds = max(map(len, soak.held.values()))
+def are_flat(history: History, rounds: int) -> bool:
     print("\n| process | memory, MB | handles | |\n|---|---|---|---|")
-    flat = [is_flat(name, held) for (name, _), held in soak.held.items() if len(held) == rounds]
-    questions = ", ".join(f"{count} {verdict}" for verdict, count in soak.questions.items())
-    print(f"\n{rounds} rounds; questions: {questions}")
-    return all(flat) and soak.questions.keys() <= {"answered", "refused"}
+    flat = [is_flat(name, held) for (name, _), held in history.items() if len(held) == rounds]
+    return bool(flat) and all(flat)
 
 
 def stop(what: str, devices: Sequence[HomeDevice]) -> bool:
@@ -194,8 +138,7 @@ def stop(what: str, devices: Sequence[HomeDevice]) -> bool:
     began_s = time.monotonic()
     for device in devices:
         device.terminate()
-    while any(device.up for device in devices) and time.monotonic() - began_s < PATIENCE_S:
-        time.sleep(0.01)
+    until(lambda: not any(device.up for device in devices), f"stopping {what}", poll_s=0.01)
     took_s = time.monotonic() - began_s
     is_clean = all(
         each.process and each.process.poll() == 0 and not each.lab.pids(each.name)
@@ -216,35 +159,50 @@ def shut_down(devices: Sequence[HomeDevice]) -> bool:
     return stop("a device that is alone", [first]) and is_clean
 
 
-def run(folder: Path, minutes: float, rng: Random) -> bool:
+def run(folder: Path, arguments: argparse.Namespace) -> bool:
     """Raises driver.Failed."""
-    presize_interned_strings(folder / "site")
-    with household(folder, [driver.budget_mb(DEVICES - 1)] * DEVICES) as devices:
+    use_model(model := arguments.model, folder)
+    budgets_mb, history = [driver.budget_mb(DEVICES - 1, model)] * DEVICES, History()
+    with household(folder, budgets_mb, model=model, kind=SoakDevice) as devices:
+        for device in devices if arguments.cuts else ():
+            device.set(swarm={"spans": False})
+        devices[0].lab.prioritize()
         unite(devices)
-        soak, began_s = Soak(devices, rng), time.monotonic()
-        long_rests_s = [began_s + 60 * minutes * fraction for fraction in LONG_RESTS]
-        for what in happenings(rng):
+        chaos = Chaos(devices)
+        for device in devices:
+            warm_up(device)
+        long_rests_s = [time.monotonic() + 60 * arguments.minutes * part for part in LONG_RESTS]
+        rounds = 0
+        while long_rests_s:
             round_s = time.monotonic()
-            print(f"{(round_s - began_s) / 60:5.1f} min  {what}: {soak.live(what)}", flush=True)
-            time.sleep(max(REST_S, round_s + ROUND_S - time.monotonic()))
+            play_round(chaos, arguments.seed + rounds, 0 if arguments.kill_any else DEVICES - 1)
+            if not arguments.kill_any:
+                time.sleep(max(REST_S, round_s + ROUND_S - time.monotonic()))
             if time.monotonic() >= long_rests_s[0]:
                 del long_rests_s[0]
-                wait_disconnected(devices)
-            soak.measure()
-            (folder / "held.json").write_text(json.dumps([*soak.held.items()]))
-            if not long_rests_s:
-                break
+                chaos.wait_disconnected()
+            measure(devices, history)
+            (folder / "held.json").write_text(json.dumps([*history.items()]))
+            rounds += 1
         stopped = shut_down(devices)
     crashed = [log for log in folder.glob("*/log.txt") if "Traceback" in log.read_text()]
     for log in crashed:
         print(f"A TRACEBACK in {log} (--keep keeps it)")
-    return report(soak) and stopped and not crashed
+    flat = arguments.kill_any or are_flat(history, rounds)
+    answers = ", ".join(f"{count} {verdict}" for verdict, count in chaos.referee.counts.items())
+    print(f"\n{rounds} rounds; answers: {answers}")
+    return flat and stopped and not crashed and not chaos.referee.broken
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=60)
-    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--seed", type=int, default=0, help="of the first round")
+    parser.add_argument("--model", default=sized(small_moe.NAME, driver.MODEL))
+    parser.add_argument("--cuts", action="store_true", help="with swarm.spans = false")
+    parser.add_argument(
+        "--kill-any", action="store_true", help="kill any device, never rest, and ignore trends"
+    )
     parser.add_argument("--keep", type=Path, help="a folder for logs and sizes that stays")
     arguments = parser.parse_args()
     if reason := missing():
@@ -253,7 +211,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the lab is taken down
     try:
         with scratch(arguments.keep) as folder:
-            return int(not run(folder, arguments.minutes, Random(arguments.seed)))
+            return int(not run(folder, arguments))
     except driver.Failed as exc:
         print(exc, file=sys.stderr)
         return 1

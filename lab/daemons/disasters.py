@@ -48,14 +48,18 @@ class Disaster:
         return f"{self.at_s:.2f} to {self.end_s:.2f} s: {' '.join((self.kind, whom)).strip()}"
 
 
-def schedule(rng: Random, names: Sequence[str], pace: float = 1.0) -> list[Disaster]:
+def schedule(
+    rng: Random, names: Sequence[str], pace: float = 1.0, spared: int = 0
+) -> list[Disaster]:
     """One to three disasters, one after the other but for the loss of packets, by their times,
-    all of which are multiplied by `pace`."""
+    all of which are multiplied by `pace`. The first `spared` devices are never killed."""
     found: list[Disaster] = []
     at_s = rng.uniform(0.0, 0.5)
     for _ in range(rng.choice((1, 1, 2, 3))):
-        kind = rng.choice(LOCAL) if rng.random() < 0.9 else "restart all"
+        kind = rng.choice(LOCAL) if rng.random() < 0.9 or spared else "restart all"
         victim, other = rng.sample(list(names), 2)
+        if spared and kind in DEADLY:
+            victim = rng.choice(names[spared:])
         found.append(Disaster(kind, victim, other, at_s, rng.uniform(0.2, 4.0)))
         at_s = found[-1].end_s + rng.choice((0.0, rng.uniform(0.0, 2.0)))
     if rng.random() < 0.25:

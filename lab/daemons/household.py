@@ -37,11 +37,15 @@ class HomeDevice(LabDevice):
 
 @contextmanager
 def household(
-    folder: Path, budgets_mb: list[int], profile: str = "lan", model: str = driver.MODEL
+    folder: Path,
+    budgets_mb: list[int],
+    profile: str = "lan",
+    model: str = driver.MODEL,
+    kind: type[HomeDevice] = HomeDevice,
 ) -> Iterator[list[HomeDevice]]:
     """Devices that are installed, and not yet started."""
     numbers = range(1, len(budgets_mb) + 1)
-    devices = [HomeDevice(n, folder / f"d{n}", model=model) for n in numbers]
+    devices = [kind(n, folder / f"d{n}", model=model) for n in numbers]
     with Lab([device.name for device in devices], PROFILES[profile]) as lab:
         for device, budget_mb in zip(devices, budgets_mb, strict=True):
             device.move_in(lab, budget_mb)

@@ -12,17 +12,14 @@ import signal
 import subprocess
 import sys
 import tempfile
-import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache, reduce
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
-import psutil
 from msgspec.structs import replace
 
 from coeld.host.small_files import text
@@ -204,7 +201,7 @@ class Transcript:
 
 
 def transcribe(
-    device: LabDevice,
+    device: Device,
     prompt: str,
     tokens: int,
     then: Callable[[int], None] = lambda _pieces: None,
@@ -212,10 +209,8 @@ def transcribe(
 ) -> Transcript:
     """One greedy answer, whatever happens; `then` is called after each piece with their number."""
     transcript = Transcript(began_s=device.now())
-    timeout_s, options = (
-        ANSWER_S_MAX * device.lab.dilation,
-        {"model": device.model, "cache_prompt": cached},
-    )
+    timeout_s = ANSWER_S_MAX * (device.lab.dilation if isinstance(device, LabDevice) else 1)
+    options = {"model": device.model, "cache_prompt": cached}
     try:
         for chunk in driver.stream(device.socket, prompt, tokens, timeout_s, **options):
             for choice in chunk["choices"]:
@@ -231,47 +226,3 @@ def transcribe(
         transcript.error = str(exc) or repr(exc)
     transcript.ended_s = device.now()
     return transcript
-
-
-class Stalls:
-    """Notices when the machine itself stands still: a thread that wakes much too late.
-
-    What is late then is nobody's fault; who measures says so. Use it as a context.
-    """
-
-    WAKES_S = 0.1
-
-    def __init__(self) -> None:
-        self.longest_s = 0.0
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=self._watch, name="stalls", daemon=True)
-
-    def __enter__(self) -> Self:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_exc: object) -> None:
-        self._over.set()
-        self._thread.join()
-
-    def _watch(self) -> None:
-        while not self._over.is_set():
-            slept_s = time.monotonic()
-            self._over.wait(self.WAKES_S)
-            late_s = time.monotonic() - slept_s - self.WAKES_S
-            self.longest_s = max(self.longest_s, late_s)
-
-
-@dataclass(frozen=True)
-class Size:
-    """What one process holds on to."""
-
-    rss_bytes: int
-    threads: int
-    files: int
-
-    @staticmethod
-    def of(pid: int) -> "Size":
-        process = psutil.Process(pid)
-        with process.oneshot():
-            return Size(process.memory_info().rss, process.num_threads(), process.num_fds())

@@ -231,14 +231,10 @@ class Lab:
         return process
 
     def _preload(self, name: str) -> list[str]:
-        if not self.machines:
-            return []
-        return [
-            "env",
-            f"LD_PRELOAD={library('dilate')}",
-            f"NETLAB_CLOCK={self._clock_path}",
-            f"NETLAB_DEVICE={list(self.addresses).index(name)}",
-        ]
+        command = ["env", f"NETLAB_DEVICE={list(self._groups).index(name)}"]
+        if self.machines:
+            command += [f"LD_PRELOAD={library('dilate')}", f"NETLAB_CLOCK={self._clock_path}"]
+        return command
 
     def namespace(self, name: str) -> Path:
         """The file of a device's network namespace, which a container can join."""

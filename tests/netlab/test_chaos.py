@@ -1,48 +1,36 @@
-"""Swarms of real devices with a tiny model live through random faults (lab/daemons/chaos.py)."""
+"""Three real devices live through random faults, any of them deadly (lab/daemons/chaos.py)."""
 
-from concurrent.futures import ThreadPoolExecutor
-from itertools import chain
 from pathlib import Path
+from random import Random
 
 import pytest
 
-from coeld.store.store import Store
-from lab.daemons import chaos, driver
-from lab.models.importing import import_file
-from lab.models.tiny_gguf import write_tiny_llama
+from lab.daemons.chaos import Chaos, ChaosDevice
+from lab.daemons.disasters import schedule
+from lab.daemons.lab_swarm import swarm_in_lab
 from lab.network import missing
+from lab.sizes import sized
+from tests.harness.homes import BUDGET_MB, MODEL
 
-REASON = missing()
-pytestmark = [
-    pytest.mark.skipif(REASON is not None, reason=REASON or ""),
-    pytest.mark.swarm,
-    pytest.mark.slow,
-]
-SEEDS = range(20)
-SWARMS = 2
-"""Side by side: most of the time they wait for the next disaster."""
+pytestmark = [pytest.mark.swarm, pytest.mark.slow]
 PACE = 0.3
 HASTE = {"heartbeat_ms": 200, "silence_ms": 1000, "suspicion_ms": 300}
 """Disasters are shorter here, so devices are less patient as well."""
 
 
+@pytest.mark.skipif(bool(missing()), reason=missing() or "")
 def test_random_faults_lose_no_answer_change_no_token_and_leave_nothing_behind(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, home_store
 ) -> None:
-    store = Store(tmp_path / "store")
-    path = write_tiny_llama(tmp_path / "tiny.gguf", layers=12, hidden=128, width=2048, context=1024)
-    import_file(store, path, "tiny")
-    monkeypatch.setenv("COELD_STORE", str(store.root))
-    monkeypatch.setattr(driver, "ORGANISE_S_MAX", 60.0)
-
-    def torment(number: int) -> list[tuple[int, chaos.Outcome]]:
-        folder, seeds = tmp_path / f"swarm-{number}", SEEDS[number::SWARMS]
-        folder.mkdir()
-        return chaos.torment(folder, seeds, "tiny", 3, tokens=60, pace=PACE, swarm=HASTE)
-
-    with ThreadPoolExecutor(SWARMS) as threads:
-        outcomes = dict(chain(*threads.map(torment, range(SWARMS))))
-    assert {seed: outcome.broken for seed, outcome in outcomes.items()} == {
-        seed: [] for seed in SEEDS
-    }
-    assert sum(outcome.answers for outcome in outcomes.values()) > 5 * len(SEEDS)
+    monkeypatch.setenv("COELD_STORE", str(home_store.root))
+    options = {"model": MODEL, "kind": ChaosDevice, "swarm": HASTE}
+    with swarm_in_lab(tmp_path, [BUDGET_MB] * 3, **options) as devices:
+        devices[0].lab.prioritize()  # they have short deadlines, and mostly sleep
+        chaos = Chaos(devices)
+        for seed in range(sized(10, 20)):
+            disasters = schedule(Random(seed), [device.name for device in devices], PACE)
+            print(f"seed {seed}:", *disasters, sep="\n  ")
+            with chaos.round():
+                chaos.play(disasters)
+            assert not chaos.referee.broken, f"seed {seed}"
+        chaos.wait_disconnected()
