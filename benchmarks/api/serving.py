@@ -113,9 +113,9 @@ def essay(device: Device, topic: str, tokens: int, **options) -> Answer:
 
 
 @cache
-def prose(tokens: int) -> str:
+def prose(tokens: int, model: str = GRANITE) -> str:
     store = Store(Path(os.environ["COELD_STORE"]))
-    tokenizer = Tokenizer.from_file(str(store.blob_path(store.manifest(GRANITE).tokenizer)))
+    tokenizer = Tokenizer.from_file(str(store.blob_path(store.manifest(model).tokenizer)))
     return tokenizer.decode([*islice(cycle(tokenizer.encode(TEXT).ids), tokens)])
 
 

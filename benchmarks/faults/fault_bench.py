@@ -16,18 +16,22 @@ from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.store import Store, default_store
 from coeld.wire.health import EXCLUSIONS, Condition
 from lab.daemons import driver
+from lab.daemons.agents import Section
 from lab.daemons.disasters import DEADLY, Disaster, Havoc
 from lab.daemons.group import Chat
 from lab.daemons.lab_swarm import LabDevice
 from lab.daemons.tight_memory import TightDevice
+from lab.models import small_moe
+from lab.network import Lab
+from lab.waiting import until
 
 PROMPT = "Write a long story about a lighthouse keeper and a young engineer."
 TOKENS, SHORT_TOKENS, AT_PIECE = 48, 12, 20
 RESUMED_PIECES = 8
 """This is more than can be on their way when a fault begins."""
-CACHE_TOKENS = 2048
 LASTS_S = 10.0
-QUIET_S = 1.0
+PAUSE_SHARE_MAX = 0.5
+"""A plain kill or stop pauses an answer for at most this share of the swarm's time to form."""
 WAIT_S_MAX = 120.0
 """This outlasts any exclusion in the health table."""
 DEADLINE_S = EngineSettings().call_deadline_ms / 1000
@@ -40,8 +44,28 @@ COUNTS = "tokens again", "deadlines", "disk MB", "others blamed"
 COLUMNS = "scene", "victim", "fault", "pause", *COUNTS, "result"
 
 
+class Scale(NamedTuple):
+    """The scenes are sized for Granite. This adapts them to a smaller model."""
+
+    weights: float = 1
+    """Granite is so many times as large. Disks, transfers and a group's ranks seem that slow."""
+    layer: float = 1
+    """One layer of Granite is so many times as large. A pipeline's stages seem that slow."""
+    cache_tokens: int = 2048
+    long_tokens: int = 2000
+
+
+def scale_of(model: str) -> Scale:
+    return Scale(16, 8, 1024, 500) if model == small_moe.NAME else Scale()
+
+
 class Member(TightDevice, LabDevice):
     """A device in the lab that records what it computes again, and whom it blames."""
+
+    def configure_in(self, lab: Lab, budget_mb: int, **sections: Section) -> None:
+        super().configure_in(lab, budget_mb, **sections)
+        scale, wants_group = scale_of(self.model), self.settings["swarm"].get("spans") is False
+        self.seem_slower(scale.weights if wants_group else scale.layer)
 
 
 class Role(StrEnum):
@@ -112,7 +136,9 @@ class Bench:
         self.entry = self.victim = devices[0]
         self._caller = ""
         """This device waits for the victim: the coordinator, or for that one the entry."""
+        self.scale = scale_of(self.entry.model)
         with self.lab.fast_forward():
+            self._formed_s = driver.wait_settled(self.devices)
             self.rest()
         self._nodes = {device.name: device.wait()["node"]["me"] for device in devices}
         self._demand = Store(default_store()).manifest(self.entry.model).demand()
@@ -139,14 +165,10 @@ class Bench:
         return [device for device in self.devices if device.up]
 
     def wait(self, check: Callable[[], object], what: str, timeout_s: float = WAIT_S_MAX) -> None:
-        end_s = self.entry.now() + timeout_s
-        while not check():
-            if self.entry.now() > end_s:
-                raise driver.Failed(f"it did not happen within {timeout_s:.0f} s that {what}")
-            self.entry.sleep(0.2)
+        until(check, f"expected that {what}", within_s=timeout_s, poll_s=0.2, clock=self.entry)
 
     def settle(self) -> None:
-        driver.wait_settled([*self.present], len(self.present), self.entry.now())
+        driver.wait_settled(self.present)
 
     def rest(self) -> None:
         """Wait until the layout stands and is loaded, and a complete swarm reports no trouble."""
@@ -162,7 +184,7 @@ class Bench:
                 and (self.present != self.devices or (is_ready and not status["health"]))
             )
 
-        driver.wait_quiet(self.present, QUIET_S)
+        driver.drain(self.present)
         self.wait(lambda: all(map(rests, self.present)), "all devices are loaded and ready")
 
     def cast(self, role: Role) -> Member:
@@ -241,6 +263,7 @@ class Bench:
         and returns the devices that may be blamed. `limits` replace the usual Counts."""
         if role:
             self.cast(role)
+        self._slow_down(True)
         chat = self.chat(self.entry, is_fresh=True).until(1)
         coordinator = self.entry.wait()["requests"][0].get("coordinator", self.entry.name)
         if not (victim := self._having(role or Role.ENTRY, coordinator)):
@@ -260,16 +283,26 @@ class Bench:
         waiters = {self._caller, chat.details.get("coordinator", self.entry.name)}
         counts, findings = self.count(chat, lost, waiters, disk_mb)
         row = Row(role, fault, pause_s, counts, usual._replace(**limits), findings)
+        if fault in ("kill", "stop"):
+            row.expect(
+                pause_s <= PAUSE_SHARE_MAX * self._formed_s, "hardly faster than a new start"
+            )
         if end:
             self.wait(lambda: self.entry.now() > end_s or self._are_dead(lost), "the fault ends")
             meanwhile = None if self.entry in lost else self.chat(self.entry, SHORT_TOKENS)
             end()
             row.expect(not meanwhile or self.agrees(meanwhile), "another text as the fault ends")
+        self._slow_down(False)
         self.settle()
         if self.entry in lost and chat.ended_s and not chat.details:
             row.expect(self.text.startswith(chat.text), "another text before the error")
             chat = self.chat(next(each for each in self.present if each is not self.entry))
         return self.checked(row, chat)
+
+    def _slow_down(self, is_on: bool) -> None:
+        """A small model would end its answer before the fault begins."""
+        for device in self.devices:
+            device.fault("slow", is_on and self.scale.weights > 1)
 
     def _watch(
         self, chat: Chat, lost: Sequence[Member], first: int, last: int
@@ -326,4 +359,5 @@ def budget_mb(share: float, model: str) -> int:
     layers = math.ceil(manifest.shape.layers * share)
     weights = demand.trunk_bytes + layers * manifest.shape.experts * demand.lot_bytes
     further_caches = max(0, 3 * layers / demand.layers - 1)  # its own is not part of the budget
-    return math.ceil((weights + further_caches * demand.kv_bytes_per_token * CACHE_TOKENS) / 1e6)
+    cache_bytes = demand.kv_bytes_per_token * scale_of(model).cache_tokens
+    return math.ceil((weights + further_caches * cache_bytes) / 1e6)

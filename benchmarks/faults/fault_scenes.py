@@ -22,6 +22,7 @@ from benchmarks.faults.fault_bench import (
     Role,
     Row,
     budget_mb,
+    scale_of,
 )
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.store import Store
@@ -30,8 +31,7 @@ from lab.daemons.disasters import Disaster
 from lab.daemons.lab_swarm import BROKER, start_mosquitto, swarm_in_lab
 from lab.network import DISKS, Disk, Machine
 
-CONTEXT_TOKENS = 2000
-LONG = f"{CONTEXT_TOKENS:,} tokens"
+LONG = "long prompt"
 GROUP = {"swarm": {"spans": False}}
 PIPELINE = {"profile": "wifi"}
 """With neither of these, a group and a pipeline cost Granite about the same, and noise decides."""
@@ -51,8 +51,10 @@ def swarm(
     **options: Any,
 ) -> Iterator[Bench]:
     """Start an encrypted swarm, which runs in real time except around its faults."""
+    disk = Disk(disk.mb_per_s / scale_of(model).weights, disk.latency_s)
     options |= {"machines": [Machine(speed, disk)] * len(budgets_mb), "key": driver.new_key()}
-    options |= {"dilation": HEADROOM * speed * len(budgets_mb), "kind": Member}
+    options |= {"dilation": HEADROOM * speed * len(budgets_mb)}
+    options.setdefault("kind", Member)
     with (
         swarm_in_lab(folder, budgets_mb, model=model, **options) as devices,
         devices[0].lab.dilated(1),
@@ -65,15 +67,15 @@ def two_copies(model: str) -> list[int]:
     return [budget_mb(1 / 2, model), budget_mb(1.0, model), budget_mb(1.0, model)]
 
 
-def long_prompt() -> str:
-    return f"{prose(CONTEXT_TOKENS)}\n\n{PROMPT}"
+def long_prompt(model: str) -> str:
+    return f"{prose(scale_of(model).long_tokens, model)}\n\n{PROMPT}"
 
 
 def group(folder: Path, model: str) -> Iterator[Row]:
     """Four tensor-parallel ranks with room for a standby of everything."""
     with swarm(folder, model, [budget_mb(0.6, model)] * 4, **GROUP) as bench:
         yield bench.disaster(Role.RANK, "kill", disk_mb=TOKENIZER_MB)
-        bench.use_prompt(long_prompt())
+        bench.use_prompt(long_prompt(model))
         for role in Role.RANK, Role.COORDINATOR:
             yield bench.disaster(role, "kill", LONG, disk_mb=TOKENIZER_MB)
 
@@ -82,7 +84,7 @@ def pipeline(folder: Path, model: str) -> Iterator[Row]:
     """Three devices on Wi-Fi, any two of which hold the model."""
     with swarm(folder, model, [budget_mb(0.55, model)] * 3, **PIPELINE) as bench:
         yield bench.disaster(Role.STAGE, "kill")
-        bench.use_prompt(long_prompt())
+        bench.use_prompt(long_prompt(model))
         yield bench.disaster(Role.STAGE, "kill", LONG)
 
 
@@ -90,7 +92,7 @@ def next_turn(folder: Path, model: str) -> Iterator[Row]:
     """A conversation's coordinator goes between two turns, and the client asks another device. That
     happens twice, so the second time needs the copies that were made after the first."""
     with swarm(folder, model, [budget_mb(0.75, model)] * 4, **GROUP) as bench:
-        bench.use_prompt(long_prompt(), 16)
+        bench.use_prompt(long_prompt(model), 16)
         for remove in Member.kill, Member.stop:
             bench.rest()
             name = bench.chat(bench.entry, 1).finish().details["coordinator"]
@@ -109,7 +111,10 @@ def next_turn(folder: Path, model: str) -> Iterator[Row]:
             lost = [device for device in bench.devices if not device.up]
             counts, findings = bench.count(turn, lost, {d.name for d in bench.present}, disk_mb)
             again = usage["prompt_tokens"] - usage["prompt_tokens_details"]["cached_tokens"]
-            counts, limits = counts._replace(tokens=again), Counts(PAGE_TOKENS, 0, TOKENIZER_MB, 0)
+            counts, limits = (
+                counts._replace(tokens=again),
+                Counts(PAGE_TOKENS, 0, TOKENIZER_MB, 0),
+            )
             fault, pause_s = f"{remove.__name__} between turns, {LONG}", turn.times_s[0] - began_s
             yield bench.checked(
                 Row(Role.COORDINATOR, fault, pause_s, counts, limits, findings), turn
@@ -181,7 +186,13 @@ def partition(folder: Path, model: str) -> Iterator[Row]:
             bench.havoc.end(apart)
 
         row = bench.row(
-            Role.ENTRY, "isolate", begin, end, tokens=ANY, deadlines=1, disk_mb=TOKENIZER_MB
+            Role.ENTRY,
+            "isolate",
+            begin,
+            end,
+            tokens=ANY,
+            deadlines=1,
+            disk_mb=TOKENIZER_MB,
         )
         row.expect(there[0].text == bench.text, "another text on the side of two")
         yield row
@@ -267,7 +278,7 @@ def loads(device: Member) -> bool:
 
 def during_transfer(folder: Path, model: str) -> Iterator[Row]:
     """A device without weights joins and fetches them from three others; one of these dies."""
-    rate = {"blob_mb_per_s": 25}
+    rate = {"blob_mb_per_s": round(25 / scale_of(model).weights)}
     with swarm(folder, model, [budget_mb(2 / 3, model)] * 4, network=rate, **GROUP) as bench:
         new = bench.cast(Role.RANK)
         new.kill()
@@ -317,7 +328,9 @@ def moves(folder: Path, model: str) -> Iterator[Row]:
             bench.victim.stop()
             return [bench.victim]
 
-        yield bench.row(Role.RANK, "stop", leave)
+        row = bench.row(Role.RANK, "stop", leave)
+        row.expect(bench.victim.process.returncode == 0, "the exit status is not 0")
+        yield row
         mover, whole_mb = bench.victim, budget_mb(1.0, model)
         join = partial(
             bench.row, begin=lambda: [mover.start()], watched_pieces=bench.tokens, disk_mb=ANY

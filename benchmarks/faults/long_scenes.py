@@ -30,6 +30,7 @@ from benchmarks.faults.fault_bench import (
     budget_mb,
 )
 from benchmarks.faults.fault_scenes import GROUP, PIPELINE, generation, swarm
+from benchmarks.faults.scratch import own_store
 from coeld.importing.formats.gguf import GgufFile
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.manifest import Manifest
@@ -45,16 +46,16 @@ CACHE_MB_PER_LAYER = 25
 """Four Raspberry Pi 5 with 8 GB each have this much for the KV cache of either model."""
 LAYERS = {"qwen3": (3, 48), "qwen3.6": (4, 40)}
 """Gives the layers of each shape here, and in the real model."""
-GRANITE_TOKENS = 4000
+TURNS_TOKENS = 4000
 VOCAB = 8192
 ANSWER_S_MAX = 3600
 
 
-def install(shape: str) -> Manifest:
-    store, name, (layers, real) = Store(default_store()), f"{shape}-faults", LAYERS[shape]
+def install(shape: str, folder: Path) -> Manifest:
+    store, name, (layers, real) = own_store(folder), f"{shape}-faults", LAYERS[shape]
     if name not in store.names():
-        with tempfile.TemporaryDirectory() as folder:
-            path = Path(folder, f"{name}.gguf")
+        with tempfile.TemporaryDirectory() as temporary:
+            path = Path(temporary, f"{name}.gguf")
             if shape == "qwen3":
                 random_gguf.write(path, layers, VOCAB)
             else:
@@ -72,7 +73,7 @@ def budgets_of(manifest: Manifest, grouped: bool) -> list[int]:
 def long_prompt(folder: Path, _model: str, shape: str, grouped: bool) -> Iterator[Row]:
     """Four devices with the speed of a Raspberry Pi 5: a group on `lan`, or a pipeline on
     `wifi`."""
-    manifest = install(shape)
+    manifest = install(shape, folder)
     demand = manifest.demand()
     budgets_mb = budgets_of(manifest, grouped)
     role, layout = (Role.RANK, GROUP) if grouped else (Role.STAGE, PIPELINE)
@@ -117,7 +118,7 @@ def kills(bench: Bench, roles: Sequence[Role], note: str, tokens: int) -> Iterat
 
 
 def spill(folder: Path, _model: str, shape: str, grouped: bool) -> Iterator[Row]:
-    manifest = install(shape)
+    manifest = install(shape, folder)
     layout, budgets_mb = GROUP if grouped else PIPELINE, budgets_of(manifest, grouped)
     options = {"engine": {"speculation": "off"}, **layout}
     roles = [Role.RANK if grouped else Role.STAGE, Role.COORDINATOR, Role.ENTRY]
@@ -129,16 +130,16 @@ def spill(folder: Path, _model: str, shape: str, grouped: bool) -> Iterator[Row]
         yield from kills(bench, roles, f"{PROMPT_TOKENS:,} tokens", tokens)
 
 
-def spill_trained(folder: Path, model: str) -> Iterator[Row]:
+def spill_turns(folder: Path, model: str) -> Iterator[Row]:
     """Three devices, any two of which hold the model as a group. The lost rank stays away until the
     model has been placed anew."""
     with swarm(folder, model, [budget_mb(0.7, model)] * 3, disk=DISKS["sd"], **GROUP) as bench:
-        prompt = f"{prose(GRANITE_TOKENS)}\n\n{PROMPT}"
-        manifest, tokens = Store(default_store()).manifest(model), GRANITE_TOKENS * 11 // 10
+        prompt = f"{prose(TURNS_TOKENS, model)}\n\n{PROMPT}"
+        manifest, tokens = Store(default_store()).manifest(model), TURNS_TOKENS * 11 // 10
         leave_memory_for(bench.devices, manifest, tokens)
         bench.use_prompt(prompt, ANSWER_TOKENS, wait_s=ANSWER_S_MAX)
         size_mb, before = spilled(bench), generation(bench)
-        fault = f"kill, {GRANITE_TOKENS:,} tokens, {size_mb:.0f} MB spilled"
+        fault = f"kill, {TURNS_TOKENS:,} tokens, {size_mb:.0f} MB spilled"
         row = bench.row(Role.RANK, fault, bench.kill_victim, at_piece=KILL_AT_PIECE, disk_mb=ANY)
         row.expect(size_mb, "all copies were in memory")
         yield row
@@ -172,4 +173,4 @@ LONG_SCENES = {
     for name, scene in (("long", long_prompt), ("spill", spill))
     for shape in LAYERS
     for kind in ("group", "pipeline")
-} | {"spill": spill_trained}
+}

@@ -25,10 +25,11 @@ from msgspec.structs import replace
 from coeld.host.small_files import text
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.ipc.kernels import Kernels
-from lab.daemons import driver
+from lab.daemons import driver, steady_host
 from lab.daemons.agents import Section
 from lab.daemons.driver import Device
 from lab.daemons.mosquitto import MOSQUITTO
+from lab.daemons.python_path import with_site
 from lab.network import PROFILES, Lab, Machine
 
 MQTT_PORT = 1884
@@ -39,16 +40,17 @@ MEASUREMENTS = 3
 
 
 @cache
-def _measured() -> tuple[dict, Kernels]:
+def _measured(is_steady: bool) -> tuple[dict, Kernels]:
     """The conditions and speeds of a device with a whole host core: the best of a few
-    measurements, as an engine has them after a while."""
+    measurements, as an engine has them after a while. Steady daemons get the committed speeds."""
     with (
         tempfile.TemporaryDirectory() as folder,
         Lab(["device"], PROFILES["lan"], machines=[Machine(1)], dilation=1) as lab,
     ):
         path, found = Path(folder, "calibration.json"), []
-        for _ in range(MEASUREMENTS):
+        for _ in range(1 if is_steady else MEASUREMENTS):
             command = [sys.executable, "-c", driver.MEASURE, path, "1", "native"]
+            command = with_site(command, steady_host.SITE) if is_steady else command
             if lab.start("device", command).wait():
                 raise driver.Failed("the kernels could not be measured")
             stored = json.loads(path.read_text())
@@ -56,10 +58,10 @@ def _measured() -> tuple[dict, Kernels]:
     return stored["depends_on"], reduce(Kernels.or_better, found)
 
 
-def calibration(speed: float) -> bytes:
+def calibration(speed: float, is_steady: bool = False) -> bytes:
     """An engine's calibration file at that speed. If each device measured for itself, they would
     differ by the host's noise."""
-    depends_on, kernels = _measured()
+    depends_on, kernels = _measured(is_steady)
     scaled = replace(driver.slowed(kernels, 1 / speed), cut_us=round(kernels.cut_us / speed))
     return json.dumps({"depends_on": depends_on, "value": scaled.to_json()}).encode()
 
@@ -84,7 +86,8 @@ class LabDevice(Device):
         self.lab = lab
         self.configure(MQTT_PORT, MQTT_PORT, budget_mb, threads=1)
         if machine := lab.machines.get(self.name):
-            (self.folder / "state" / "calibration.json").write_bytes(calibration(machine.speed))
+            speeds = calibration(machine.speed, self.is_steady)
+            (self.state / "calibration.json").write_bytes(speeds)
         others = [ip for name, ip in lab.addresses.items() if name not in (self.name, BROKER)]
         neighbours = [f"{ip}:{MQTT_PORT}" for ip in others]
         network = {"host": lab.addresses[self.name], "allow_unencrypted": True}
