@@ -2,7 +2,8 @@
 
 Each container has Wi-Fi to a router and a cable to the others, both from the lab, and too little
 memory for the model. They start together with a join token and the model's name in their
-environment. The router serves the real Granite files as a stand-in hub, which counts the download.
+environment. The router serves a generated model as a stand-in hub, which counts the download.
+With --full it serves the real Granite files, and the containers' memory limit sets their budget.
 The logs of the containers are kept in .demo/homes.
 """
 
@@ -15,6 +16,7 @@ import time
 import tomllib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from itertools import cycle
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,19 +24,28 @@ from huggingface_hub import snapshot_download
 
 from lab.daemons import driver
 from lab.daemons.driver import GRANITE, Failed, print_now
+from lab.daemons.household import nobody_dies
 from lab.daemons.hub_server import Hub, running_hub
 from lab.daemons.lab_swarm import LabDevice, Transcript, transcribe
 from lab.installing import image
+from lab.models import small_moe
 from lab.network import CABLE, WIFI, Adapter, Lab, Network, missing
 from lab.network.networks import Traffic
+from lab.sizes import sized
+from lab.waiting import until
 
 FOLDER: Final = driver.ROOT / ".demo" / "homes"
+TOKEN_FILE: Final = "/run/secrets/token"
 ROUTER: Final = "192.168.1.1"
 MEMORY_MB: Final = 1400
 """A daemon gives at most three quarters of this to weights, and Granite has 1,390 MB."""
+SMALL_BUDGET_MB: Final = 56
+"""This holds about two thirds of the generated model."""
+WATCHED_S: Final = 30.0
+"""A cable stays out this long, which is longer than any timeout of the daemons."""
 PATIENCE_S: Final = 1800.0
 PROMPT: Final = "Explain in five sentences why the sky is blue."
-TOKENS: Final = 120
+TOKENS: Final = 200
 PULL_AT_PIECE: Final = 20
 PAUSE_AIM_S: Final = 2.0
 DOWNLOADS_MAX: Final = 1.1
@@ -56,6 +67,8 @@ class Container(LabDevice):
     @contextmanager
     def running(self, tag: str, environment: Sequence[str]) -> Iterator[None]:
         options = [
+            *image.RESTRICTED,
+            f"--volume={self.folder}/token:{TOKEN_FILE}:ro",
             f"--hostname={self.name}",
             f"--memory={MEMORY_MB * 1_000_000}",
             f"--network=ns:{self.lab.namespace(self.name)}",
@@ -84,36 +97,51 @@ def wire(lab: Lab, containers: Sequence[Container]) -> None:
         wifi.link(router, each.wifi, loss=0)  # with loss, the download takes many minutes
 
 
-def stock(hub: Hub) -> int:
-    """Gives the hub the files that the catalogue names. Returns the bytes of their weights."""
+def stock(hub: Hub, model: str) -> tuple[list[str], int]:
+    """Gives the hub a model. Returns the variables that install it, and its weights' bytes."""
+    if model == small_moe.NAME:
+        hub.repositories[f"org/{model}"] = folder = FOLDER / model
+        folder.mkdir(exist_ok=True)
+        size = small_moe.write(folder / f"{model}.gguf").stat().st_size
+        memory = (
+            f"COELD_MEMORY_BUDGET_MB={SMALL_BUDGET_MB}",
+            "COELD_MEMORY_NARROW=false",
+            "COELD_MEMORY_OFFLOAD=false",
+        )
+        return [f"COELD_MODEL_INSTALL=hf:org/{model}", *memory], size
     entry = tomllib.loads((driver.ROOT / "models" / f"{GRANITE}.toml").read_text())
     repository, _, hub.commit = entry["source"].removeprefix("hf:").partition("@")
     files = snapshot_download(repository, revision=hub.commit, cache_dir=FOLDER / "hub")
     hub.repositories[repository] = Path(files)
-    return int(entry["download_bytes"])
+    return [f"COELD_MODEL_INSTALL={model}"], int(entry["download_bytes"])
 
 
 def wait_for(
     containers: Sequence[Container], what: str, true: Callable[[dict[str, Any]], object]
 ) -> None:
     """Waits until something is true of every container's status. Raises Failed."""
-    began_s = time.monotonic()
-    while not all((status := each.status()) and true(status) for each in containers):
+
+    def is_true() -> bool:
         if ended := [each.name for each in containers if not each.up]:
             raise Failed(f"{', '.join(ended)} ended before this was true: {what}")
-        if time.monotonic() - began_s > PATIENCE_S:
-            raise Failed(f"not true after {PATIENCE_S:.0f} s: {what}")
-        time.sleep(1)
+        return all((status := each.status()) and true(status) for each in containers)
+
+    began_s = time.monotonic()
+    until(is_true, what, within_s=PATIENCE_S, poll_s=1)
     print_now(f"{time.monotonic() - began_s:5.0f} s later, {what}.")
+
+
+def adapters(status: dict[str, Any]) -> list[str]:
+    return [path["adapter"] for path in status["network"]["paths"] if path["address"]]
 
 
 def wait_for_cable(containers: Sequence[Container]) -> None:
     def on_cable(status: dict[str, Any]) -> bool:
-        used = [path["adapter"] for path in status["network"]["paths"] if path["address"]]
-        return used == ["eth0"] * (len(containers) - 1)
+        return adapters(status) == ["eth0"] * (len(containers) - 1)
 
     wait_for(containers, "every path is on the cable", on_cable)
-    driver.wait_quiet(containers)
+    wait_for(containers, "all are ready", lambda status: status["verdict"]["state"] == "ready")
+    driver.drain(containers)
 
 
 def form_swarm(containers: Sequence[Container]) -> None:
@@ -121,7 +149,7 @@ def form_swarm(containers: Sequence[Container]) -> None:
         return [m["status"] for m in status["node"]["members"]].count("alive") == len(containers)
 
     wait_for(containers, "they are one swarm", united)
-    wait_for(containers, f"they serve {GRANITE}", driver.covered)
+    wait_for(containers, "they serve the model", driver.covered)
     wait_for(containers, "each has a copy", lambda status: not status["weights"]["missing_blobs"])
     wait_for_cable(containers)
     driver.check_swarm([*containers])
@@ -160,7 +188,13 @@ def answer(asked: Container, then: Callable[[int], None] = lambda _pieces: None)
     transcript = transcribe(asked, PROMPT, TOKENS, then)
     if not transcript.reason:
         raise Failed(f"the answer broke off: {transcript.error}")
-    print_now(f"{transcript.text}\n")
+    return transcript
+
+
+def answer_over_cable(containers: Sequence[Container]) -> Transcript:
+    with counted(containers) as passed:
+        transcript = answer(first_stage(containers))
+    check_cable(passed, "the activations", times=4)
     return transcript
 
 
@@ -178,39 +212,52 @@ def pull_in_mid_answer(containers: Sequence[Container], text: str, silently: boo
     if sum(passed[asked.wifi]) < sum(passed[asked.cable]):
         raise Failed("the rest of the answer did not take the Wi-Fi")
     print_now(f"The text is the same. The longest pause was {transcript.silence_s():.2f} s.")
+    end_s = time.monotonic() + WATCHED_S
+    while time.monotonic() < end_s:
+        if answer(asked).text != text:
+            raise Failed("a later answer over Wi-Fi differs")
+    wait_for([asked], "its paths are on Wi-Fi", lambda status: set(adapters(status)) == {"wlan0"})
+    moved = "from a cable to Wi-Fi"
+    wait_for(containers, "all say so", lambda status: moved in status["verdict"]["summary"])
     asked.cable.plug()
+    wait_for_cable(containers)
+    if answer_over_cable(containers).text != text:
+        raise Failed("the text differs when the cable is back")
     return transcript.silence_s()
 
 
-def play(tag: str) -> None:
+def play(tag: str, model: str) -> None:
     FOLDER.mkdir(parents=True, exist_ok=True)
-    containers = [Container(number, FOLDER, model=GRANITE) for number in (1, 2, 3)]
+    containers = [Container(number, FOLDER, model=model) for number in (1, 2, 3)]
     with ExitStack() as stack:
         lab = stack.enter_context(Lab(["router", *(each.name for each in containers)]))
         wire(lab, containers)
         with lab.inside("router"):
             hub = stack.enter_context(running_hub(ROUTER))
-        model_bytes = stock(hub)
+        variables, model_bytes = stock(hub, model)
         once = "run", "--rm", "--network=none", *image.LIMITS, "--no-healthcheck", tag
+        token = image.podman(*once, "invite", "--token", "--new-swarm")
+        (FOLDER / "token").write_text(f"{token}\n")
         # Podman takes the value from this environment, so it is on no command line.
-        os.environ["COELD_SWARM_TOKEN"] = image.podman(*once, "invite", "--token")
-        variables = "COELD_SWARM_TOKEN", f"COELD_MODEL_INSTALL={GRANITE}", f"HF_ENDPOINT={hub.url}"
-        print_now(f"Three containers of {MEMORY_MB:,} MB start with {', '.join(variables)}.")
+        os.environ["COELD_SWARM_TOKEN"] = token
+        tokens = cycle(("COELD_SWARM_TOKEN", f"COELD_SWARM_TOKEN_FILE={TOKEN_FILE}"))
+        variables.append(f"HF_ENDPOINT={hub.url}")
+        print_now(f"Three containers start with a token and {', '.join(variables)}.")
         with counted(containers) as passed:
             for each in containers:
-                stack.enter_context(each.running(tag, variables))
+                stack.enter_context(each.running(tag, [next(tokens), *variables]))
             form_swarm(containers)
         print_now(f"The hub sent {hub.weight_bytes():,} bytes for a model of {model_bytes:,}.")
         if hub.weight_bytes() > DOWNLOADS_MAX * model_bytes:
             raise Failed("the model was downloaded more than once")
         check_cable(passed, "the weights", times=10)
         print_now(f"\n{image.podman('exec', containers[0].id, 'coeld', 'status')}\n\n> {PROMPT}\n")
-        with counted(containers) as passed:
-            undisturbed = answer(first_stage(containers))
-        check_cable(passed, "the activations", times=4)
-        pauses_s = [pull_in_mid_answer(containers, undisturbed.text, silently=False)]
-        wait_for_cable(containers)
-        pauses_s.append(pull_in_mid_answer(containers, undisturbed.text, silently=True))
+        print_now((undisturbed := answer_over_cable(containers)).text)
+        with nobody_dies(*containers):
+            pauses_s = [
+                pull_in_mid_answer(containers, undisturbed.text, silently)
+                for silently in (False, True)
+            ]
     print_now(
         f"\nLongest pause: {undisturbed.silence_s():.2f} s undisturbed, {pauses_s[0]:.2f} s with a "
         f"pulled cable, {pauses_s[1]:.2f} s with a silent one. The aim is {PAUSE_AIM_S:g} s."
@@ -220,13 +267,14 @@ def play(tag: str) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/homes", description=__doc__)
     parser.add_argument("--image", default="", help="use this image instead of building one")
+    parser.add_argument("--full", action="store_true", default=sized(False, True))
     arguments = parser.parse_args()
     if reason := missing("ip", "podman") or (not arguments.image and image.missing()):
         print_now(f"This cannot run here: {reason}.")
         return 1
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the containers are removed
     try:
-        play(arguments.image or image.build())
+        play(arguments.image or image.build(), GRANITE if arguments.full else small_moe.NAME)
     except (Failed, subprocess.CalledProcessError) as exc:
         print_now(f"\nFailed: {exc}. The logs are in {FOLDER}.")
         return 1

@@ -3,6 +3,7 @@ and they come together by `coeld invite` and `coeld join`."""
 
 import json
 import subprocess
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -65,3 +66,30 @@ def unite(devices: list[HomeDevice]) -> None:
 def settle(devices: list[HomeDevice]) -> None:
     """Until these are one swarm that serves the whole model. Raises driver.Failed."""
     devices[0].wait(lambda _: driver.settled([*devices], len(devices)))
+
+
+@contextmanager
+def nobody_dies(*daemons: LabDevice) -> Iterator[None]:
+    """Fails if one of these stops answering, or shows a member as dead or gone, meanwhile."""
+    states: set[str] = set()
+    over = threading.Event()
+
+    def sample() -> None:
+        for daemon in daemons:
+            status = daemon.status()
+            states.update([m["status"] for m in status["node"]["members"]] if status else ["down"])
+
+    def watch() -> None:
+        while not over.wait(0.1):
+            sample()
+
+    thread = threading.Thread(target=watch, name="members")
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join()
+    sample()
+    if gone := states - {"alive", "suspect"}:
+        raise driver.Failed(f"a member was {min(gone)}")

@@ -26,6 +26,11 @@ PODMAN: Final = (
 Its default runtime, crun, refuses hosts that mount both versions of control groups."""
 LIMITS: Final = ("--ulimit=nofile=1024:1024", "--ulimit=nproc=1024:1024")
 """Podman's defaults are higher than a sandbox allows."""
+RESTRICTED: Final = (
+    *("--read-only", "--read-only-tmpfs=false", "--tmpfs=/tmp"),
+    *("--cap-drop=ALL", "--security-opt=no-new-privileges"),
+)
+"""These are the restrictions of deploy/compose.yaml."""
 CERTIFICATES: Final = Path("/etc/ssl/certs/ca-certificates.crt")
 
 

@@ -6,7 +6,6 @@ memory to answer alone, so every answer crosses the network.
 
 import json
 import subprocess
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -163,29 +162,3 @@ def new_home(folder: Path, store: Store) -> Iterator[Home]:
             daemon.move_in(lab, BUDGET_MB)
         linked(store, daemons[0].folder / "store")
         yield Home(lab, daemons)
-
-
-@contextmanager
-def nobody_dies(*daemons: Daemon) -> Iterator[None]:
-    """Fails if one of these stops answering, or shows a member as dead or gone, meanwhile."""
-    states: set[str] = set()
-    over = threading.Event()
-
-    def sample() -> None:
-        for daemon in daemons:
-            status = daemon.status()
-            states.update([m["status"] for m in status["node"]["members"]] if status else ["down"])
-
-    def watch() -> None:
-        while not over.wait(0.1):
-            sample()
-
-    thread = threading.Thread(target=watch, name="members")
-    thread.start()
-    try:
-        yield
-    finally:
-        over.set()
-        thread.join()
-    sample()
-    assert states <= {"alive", "suspect"}

@@ -16,10 +16,6 @@ from lab.installing.image import PODMAN, podman
 from lab.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(image.missing()), reason=image.missing())]
-RESTRICTED = (
-    *("--network=none", "--read-only", "--read-only-tmpfs=false", "--tmpfs=/tmp"),
-    *("--cap-drop=ALL", "--security-opt=no-new-privileges"),
-)
 START_S = 120.0
 LIMIT_BYTES = 800_000_000
 PRINT_THREADS = "from coeld.host.cpu import topology; print(topology.thread_plans()[-1].threads)"
@@ -46,7 +42,7 @@ def healthy(name: str) -> bool:
 
 @contextmanager
 def daemon(*options: str) -> Iterator[str]:
-    with image.container(*RESTRICTED, *options) as name:
+    with image.container("--network=none", *image.RESTRICTED, *options) as name:
         until(lambda: healthy(name), poll_s=1)
         yield name
 
@@ -91,23 +87,6 @@ def test_the_volume_keeps_model_identity_and_keys(volume: str, tiny_gguf: Path) 
         assert podman("exec", name, "coeld", "ask", *QUESTION) == answer != ""
         assert podman("exec", name, "coeld", "key", "list") == "laptop"
         assert myself(name)["node"] == node
-
-
-def test_a_token_and_a_model_in_the_environment_are_all_it_needs(
-    tmp_path: Path, tiny_gguf: Path
-) -> None:
-    invite = "invite", "--token", "--new-swarm"
-    token = podman("run", "--rm", *image.LIMITS, *RESTRICTED, image.IMAGE, *invite)
-    (tmp_path / "token").write_text(f"{token}\n")
-    with daemon(
-        f"--volume={tmp_path}/token:/run/secrets/token:ro",
-        f"--volume={tiny_gguf}:/tiny.gguf:ro",
-        "--env=COELD_SWARM_TOKEN_FILE=/run/secrets/token",
-        "--env=COELD_MODEL_INSTALL=/tiny.gguf",
-    ) as name:
-        until(lambda: status(name)["network"]["encrypted"], poll_s=1)
-        until(lambda: status(name)["engine"]["model"], poll_s=1)
-        assert podman("exec", name, "coeld", "ask", *QUESTION)
 
 
 @pytest.mark.parametrize("options", [(), ("--entrypoint=" + json.dumps(["coeld", "up"]),)])

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from lab.daemons.household import nobody_dies
 from lab.network import CABLE, PROFILES, VPN, WIFI, Adapter, Link, Medium, Network
 from tests.harness.homes import (
     PULL_AT_PIECE,
@@ -14,7 +15,6 @@ from tests.harness.homes import (
     TOKENS,
     WEIGHTS_BYTES,
     Home,
-    nobody_dies,
 )
 
 pytestmark = pytest.mark.swarm
@@ -61,24 +61,6 @@ def test_weights_and_activations_take_the_cable_and_an_answer_outlasts_it(home: 
     with nobody_dies(home.a, home.b):
         assert answer_through_pull(home, cable[0], wifi[1], silently=False) == text
     home.b.path_to(home.a, adapter="wlan0", kind="wifi")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("silently", [False, True], ids=["carrier lost", "silently"])
-def test_a_cable_is_pulled_in_mid_answer_and_plugged_in_again(home: Home, silently: bool) -> None:
-    wifi, cable = wifi_and_cable(home)
-    home.run()
-    home.uses("eth0")
-    text = home.answer_over(cable, wifi)
-    with nobody_dies(home.a, home.b):
-        assert answer_through_pull(home, cable[1], wifi[1], silently) == text
-        keep_asking(home, text)
-        home.uses("wlan0")
-        home.a.wait(lambda status: "from a cable to Wi-Fi" in status["verdict"]["summary"])
-        cable[1].plug()
-        home.uses("eth0")
-        home.a.wait(lambda status: status["verdict"]["state"] == "ready")
-        assert home.answer_over(cable, wifi) == text
 
 
 @pytest.mark.slow
