@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from lab.daemons.driver import request
-from lab.installing.machine import ROOT, Machine, debian, download_wheels
+from lab.installing.machine import OBJECTS, ROOT, Machine, debian, download_wheels
 from lab.waiting import until
 
 USER = "anna"
@@ -47,7 +47,8 @@ class Computer(Machine):
             "pip.conf": "[global]\nno-index = true\nfind-links = /wheels\n",
             "apt/apt.conf.d/lab": 'Acquire::Retries "0";\n',
             "ssh/ssh_config.d/lab.conf": "StrictHostKeyChecking accept-new\nLogLevel ERROR\n",
-            "sudoers.d/lab": f"{USER} ALL=(ALL) NOPASSWD: ALL\n"
+            "sudo.env": f"{OBJECTS}\n",
+            "sudoers.d/lab": f"{USER} ALL=(ALL) NOPASSWD: ALL\nDefaults env_file=/etc/sudo.env\n"
             f'Defaults env_keep += "{" ".join(DOWNLOADING)}"\n',
             "NetworkManager/conf.d/lab.conf": "[main]\ndns=none\n"
             "[keyfile]\nunmanaged-devices=except:interface-name:eth0\n",

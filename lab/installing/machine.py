@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import tomllib
+from hashlib import sha256
 from pathlib import Path
 from zipfile import ZipFile
 
@@ -16,6 +17,10 @@ from lab.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]
 LOCK = ROOT / "coeld/constraints.txt"
+CACHE = Path(os.environ.get("COELD_BUILD_CACHE") or ROOT / ".demo").absolute()
+"""This keeps what is slow to make: Debian roots, earlier releases, and machines' object files."""
+OBJECTS = "COELD_BUILD_CACHE=/objects"
+"""With this variable, a source install in a machine reuses the objects of earlier ones."""
 NEEDED = ("mmdebstrap", "systemd-nspawn", "nsenter", "dpkg-deb", "hardlink")
 PACKAGES = "systemd-sysv,dbus,ca-certificates,procps"
 BOARD = "python3,sudo,curl,iproute2,openssh-server,avahi-daemon,libnss-mdns"
@@ -43,15 +48,20 @@ def impossible() -> str:
     return f"not installed: {', '.join(missing)}" if missing else ""
 
 
-def debian(suite: str, folder: Path, tools: str = "venv") -> Path:
-    """A new root with that version of Debian; the first takes minutes, its archive is kept."""
-    archive = ROOT / f".demo/debian-{suite}-{tools}.tar"
+def bootstrapped(suite: str, *options: str) -> Path:
+    """Return the archive that mmdebstrap makes with these options. The first takes minutes."""
+    archive = CACHE / f"debian-{suite}-{sha256(repr(options).encode()).hexdigest()[:12]}.tar"
     if not archive.exists():
-        archive.parent.mkdir(exist_ok=True)
-        made = archive.with_suffix(".new.tar")
-        options = ["--variant=minbase", f"--include={PACKAGES},{TOOLS[tools]}"]
-        subprocess.run(["mmdebstrap", *options, suite, made], check=True, capture_output=True)
+        CACHE.mkdir(parents=True, exist_ok=True)
+        made = archive.with_suffix(f".{os.getpid()}.tar")
+        subprocess.run(["mmdebstrap", "--quiet", *options, suite, made], check=True)
         made.rename(archive)
+    return archive
+
+
+def debian(suite: str, folder: Path, tools: str = "venv") -> Path:
+    """Return a new root with that version of Debian."""
+    archive = bootstrapped(suite, "--variant=minbase", f"--include={PACKAGES},{TOOLS[tools]}")
     root = folder / suite
     root.mkdir()
     subprocess.run(["tar", "--numeric-owner", "-xf", archive, "-C", root], check=True)
@@ -70,7 +80,9 @@ def _built(pattern: str, *arguments: str) -> Path:
         path
         for folder in folders
         for path in folder.rglob("*")
-        if "__pycache__" not in path.parts and path.name != "VERSION" and path.is_file()
+        if "__pycache__" not in path.parts
+        and path.name not in ("VERSION", "_kernels.so")
+        and path.is_file()
     ]
     newest = max(path.stat().st_mtime for path in (ROOT / "pyproject.toml", *sources))
     if all(made.stat().st_mtime < newest for made in ROOT.glob(pattern)):
@@ -120,6 +132,9 @@ class Machine:
     def boot(self) -> None:
         command = ["systemd-nspawn", "--quiet", "--boot", "--private-network", "--register=no"]
         command += ["--keep-unit", f"--machine={self._name}", "-D", str(self.root)]
+        (objects := CACHE / "machines").mkdir(parents=True, exist_ok=True)
+        objects.chmod(0o1777)
+        command.append(f"--bind={objects}:/objects")
         for group in self._groups:  # two systemds in one group would stop each other's services
             group.mkdir()
             command = ["sh", "-c", f'echo $$ >{group}/cgroup.procs && exec "$@"', "-", *command]

@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 from zipfile import ZipFile
 
-from lab.installing.machine import ROOT, debian
+from lab.installing.machine import bootstrapped, debian
 from lab.waiting import until
 
 NEEDED = {
@@ -29,7 +29,6 @@ NEEDED = {
 }
 """Programs, and their packages."""
 SUITE, PYTHON = "trixie", "3.13"
-ARM_FILES = ROOT / f".demo/debian-{SUITE}-pi-arm64.tar"
 BOOT_PACKAGES = "linux-image-arm64-16k", "busybox-static"
 BOOT_MODULES = "crc32c_generic", "ext4", "virtio_pci", "virtio_blk", "virtio_net"
 UNUSED_UNITS = (
@@ -95,15 +94,12 @@ def make_root(folder: Path, wheels: Path) -> Path:
     compileall = "python3", "-m", "compileall", "-qq", "-j0", "--invalidation-mode=checked-hash"
     _run("chroot", root, *compileall, "/bytecode")
     _run("find", root / "bytecode", "-name", "*.py", "-delete")
-    if not ARM_FILES.exists():
-        query = "chroot", root, "dpkg-query", "--show", "--showformat=${Package} "
-        packages = ",".join([*subprocess.check_output(query, text=True).split(), *BOOT_PACKAGES])
-        options = "--quiet", "--variant=extract", "--architectures=arm64", f"--include={packages}"
-        _run("mmdebstrap", *options, SUITE, made := ARM_FILES.with_suffix(".new.tar"))
-        made.rename(ARM_FILES)
+    query = "chroot", root, "dpkg-query", "--show", "--showformat=${Package} "
+    packages = ",".join([*subprocess.check_output(query, text=True).split(), *BOOT_PACKAGES])
+    arm = bootstrapped(SUITE, "--variant=extract", "--architectures=arm64", f"--include={packages}")
     shutil.rmtree(root / f"usr/lib/{platform.machine()}-linux-gnu")
     (root / "etc/ld.so.cache").unlink()
-    _run("tar", "-xf", ARM_FILES, "-C", root, "./usr", "./boot")
+    _run("tar", "-xf", arm, "-C", root, "./usr", "./boot")
     _run("depmod", "--basedir", root, _kernel_version(root))
     return root
 

@@ -11,9 +11,10 @@ from collections.abc import Iterator
 import pytest
 
 from coeld.store.store import Store
-from lab.daemons.driver import GRANITE
+from lab.daemons.driver import GRANITE, MODEL
 from lab.installing.lan import SETTLE_S, Computer, Lan, commands, lan
 from lab.installing.machine import impossible
+from lab.sizes import sized
 from lab.waiting import until
 from tests.harness.deployed import (
     BROKEN_ENGINE,
@@ -28,7 +29,8 @@ from tests.harness.deployed import (
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(impossible()), reason=impossible())]
 FLOATING = "192.168.1.250"
-DEPLOYED = f"{SETTINGS}[memory]\nbudget_mb = 1000\n"
+SERVED, BUDGET_MB = sized((MODEL, 105), (GRANITE, 1000))
+DEPLOYED = f"{SETTINGS}[memory]\nbudget_mb = {BUDGET_MB}\n"
 
 
 def configured(network: Lan, settings: str, encoding: str = "utf-8") -> str:
@@ -41,10 +43,10 @@ def processes(network: Lan) -> list[int]:
 
 
 @pytest.fixture(scope="module")
-def network(tmp_path_factory: pytest.TempPathFactory, granite_store: Store) -> Iterator[Lan]:
+def network(tmp_path_factory: pytest.TempPathFactory, real_store: Store) -> Iterator[Lan]:
     with lan(tmp_path_factory.mktemp("lan"), 3) as network:
         network.deploy(release(network, "1"), configured(network, DEPLOYED))
-        install_model(network, granite_store, GRANITE)
+        install_model(network, real_store, SERVED)
         yield network
 
 
@@ -86,7 +88,7 @@ def test_an_upgrade(network: Lan, client: Client) -> None:
 
 
 def test_a_broken_upgrade_is_rolled_back_with_its_settings(network: Lan, client: Client) -> None:
-    settings = configured(network, f"{SETTINGS}[memory]\nbudget_mb = 990\n")
+    settings = configured(network, f"{SETTINGS}[memory]\nbudget_mb = {BUDGET_MB - 1}\n")
     with client.survives("broken upgrade"):
         said = network.deploy(release(network, "3", BROKEN_ENGINE), settings, fails=True)
     assert "coeld has crashed" in said
@@ -95,7 +97,7 @@ def test_a_broken_upgrade_is_rolled_back_with_its_settings(network: Lan, client:
     for board in network.boards:
         assert board.type("coeld --version") == "coeld 2"
         assert board.type("ls /usr/local/lib/coeld/releases") == "2-python3.11"
-        assert "budget_mb = 1000" in board.type("cat /etc/coeld/agent.toml")
+        assert f"budget_mb = {BUDGET_MB}" in board.type("cat /etc/coeld/agent.toml")
 
 
 def test_settings_that_prevent_the_start_are_rolled_back(network: Lan, client: Client) -> None:

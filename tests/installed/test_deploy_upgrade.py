@@ -4,17 +4,14 @@ The tests follow each other.
 """
 
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from coeld.store.store import Store
 from lab.daemons.driver import MODEL
 from lab.installing.lan import Lan, lan
-from lab.installing.machine import ROOT, impossible
+from lab.installing.machine import impossible
 from tests.harness.deployed import (
     BROKEN_ENGINE,
     SETTINGS,
@@ -25,6 +22,7 @@ from tests.harness.deployed import (
     release,
     versions,
 )
+from tests.harness.releases import wheel_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(impossible()), reason=impossible())]
 OLD_COMMIT = "16011ae2"
@@ -35,20 +33,9 @@ sudo ~/.coeld/bin/coeld service install
 """
 
 
-def old_wheel(folder: Path) -> Path:
-    kept = ROOT / ".demo" / OLD_COMMIT
-    if not any(kept.glob("*.whl")):
-        if subprocess.call(["git", "archive", "-o", folder / "old.tar", OLD_COMMIT], cwd=ROOT):
-            pytest.skip(f"this clone lacks the commit {OLD_COMMIT}")
-        subprocess.run(["tar", "-xf", "old.tar"], cwd=folder, check=True)
-        pip = sys.executable, "-m", "pip", "wheel", "-q", "--no-deps"
-        subprocess.run([*pip, "--wheel-dir", kept, folder], check=True)
-    return next(kept.glob("*.whl"))
-
-
 @pytest.fixture(scope="module")
 def network(tmp_path_factory: pytest.TempPathFactory, real_store: Store) -> Iterator[Lan]:
-    wheel = old_wheel(tmp_path_factory.mktemp("old"))
+    wheel = wheel_of(OLD_COMMIT)
     with lan(tmp_path_factory.mktemp("lan"), 2) as network:
         first, second = network.boards
         for board in network.boards:

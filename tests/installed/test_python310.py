@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.installing.machine import LOCK, ROOT, Machine, debian, impossible
+from lab.installing.machine import LOCK, OBJECTS, ROOT, Machine, debian, impossible
 from lab.waiting import until
 from tests.harness.service import ask, shown
 
@@ -62,7 +62,7 @@ def answer(machine: Machine) -> str:
     assert machine.run("python3", "--version").startswith("Python 3.10.")
     for step in STEPS:
         assert step in (ROOT / "docs/installing.md").read_text()
-        script = f"export {OFFLINE}; cd /checkout && {step} && echo finished"
+        script = f"export {OFFLINE} {OBJECTS}; cd /checkout && {step} && echo finished"
         said = machine.run("sh", "-c", script, user="anna")
         assert said.endswith("finished"), said
     said = machine.run(*INSTALL)
