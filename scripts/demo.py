@@ -35,12 +35,12 @@ from lab.daemons.driver import (
     Device,
     Failed,
     check_swarm,
+    drain,
     granite_swarm,
     print_now,
     request,
     stop,
     stream,
-    wait_quiet,
     wait_settled,
 )
 
@@ -188,7 +188,7 @@ def play(devices: list[Device], arguments: argparse.Namespace) -> None:
     took_s = wait_settled(devices, len(devices), started)
     check_swarm(devices)
     say(f"{len(devices)} daemons formed an encrypted swarm in {took_s:.0f} s. {first.name} heard:")
-    wait_quiet(devices)
+    drain(devices)
     coeld(first, "gossip --once", grep=f"  {second.name}")
 
     stage("2. Deployment: they bid for the model")

@@ -34,7 +34,7 @@ from coeld.store.store import Store
 from lab.daemons import driver
 from lab.daemons.agents import Section
 from lab.daemons.driver import GRANITE, Device
-from lab.daemons.lab_swarm import group_size, swarm_in_lab, wait_quiet
+from lab.daemons.lab_swarm import drain, group_size, swarm_in_lab
 from lab.network import Machine
 
 TEXT = (driver.ROOT / "tests/golden/text.txt").read_text()
@@ -137,14 +137,14 @@ def swarm(count: int, profile: str = "", **sections: Section) -> Iterator[list[D
                 **sections,
             )
             devices = stack.enter_context(lab)
-            wait_quiet(devices)
+            drain(devices)
         else:
             devices, (port,) = [Device(1, Path(name), model=GRANITE)], driver.free_ports(1)
             devices[0].configure(port, port, 0, threads=2)
             devices[0].set(engine=engine)
             devices[0].start()
             stack.callback(driver.stop, devices)
-            driver.wait_quiet(devices)
+            driver.drain(devices)
         essay(devices[0], "rain", 16)
         yield devices
 
@@ -312,7 +312,7 @@ def memory() -> None:
         device.lab.limit(device.name, TIGHT_BYTES)
         device.kill()
         device.start()
-        driver.wait_quiet([device])
+        driver.drain([device])
         answers = together(lambda topic: essay(device, topic, 250), 16)
         engine = device.status()["engine"]
     whole = sum(each.usage["completion_tokens"] == 250 for each in answers)

@@ -30,7 +30,7 @@ from urllib.parse import urlsplit
 from benchmarks.api.task_requests import Json, agent, camera, voice
 from benchmarks.distributed.swarm import PI_SPEED
 from lab.daemons import driver
-from lab.daemons.lab_swarm import swarm_in_lab, wait_quiet
+from lab.daemons.lab_swarm import drain, swarm_in_lab
 from lab.models.drawn_images import MODEL as SMOLVLM
 from lab.network import Machine, missing
 
@@ -100,7 +100,7 @@ def started(folder: Path, model: str, count: int, threads: int) -> Iterator[driv
     if count > 1:
         budgets, machines = [BUDGET_MB // count] * count, [Machine(PI_SPEED)] * count
         with swarm_in_lab(folder, budgets, "lan", model, machines=machines, key=key) as devices:
-            wait_quiet(devices)
+            drain(devices)
             yield devices[0]
         return
     device, (port,) = driver.Device(1, folder, model=model, key=key), driver.free_ports(1)

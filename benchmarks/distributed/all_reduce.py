@@ -200,7 +200,7 @@ def measure_daemons(scene: str, cores: list[int], args: argparse.Namespace) -> N
     with ExitStack() as opened:
         swarms = [opened.enter_context(daemons_of(tree, len(cores))) for tree in args.trees]
         for devices in swarms:
-            driver.wait_quiet(devices)
+            driver.drain(devices)
             for device, core in zip(devices, cores, strict=True):
                 device.pin(available[core])
         turns = [partial(answer, devices[0], request) for devices in swarms]

@@ -21,7 +21,7 @@ from statistics import median
 from lab.daemons import driver
 from lab.daemons.busy import PinnedDevice, pinned_pair
 from lab.daemons.group import Chat
-from lab.daemons.lab_swarm import LabDevice, swarm_in_lab, wait_quiet
+from lab.daemons.lab_swarm import LabDevice, drain, swarm_in_lab
 from lab.network import Machine, missing
 
 TOKENS = 32
@@ -42,7 +42,7 @@ def decode(asked: driver.Device, what: str = "", answers: int = 3) -> float:
 
 def paused(devices: Sequence[driver.Device]) -> None:
     devices[-1].request("POST", "/pause", {})
-    driver.wait_quiet(devices, 3)
+    driver.drain(devices)
     decode(devices[0], "the last device is paused")
 
 
@@ -80,7 +80,7 @@ class PinnedLabDevice(PinnedDevice, LabDevice):
 def wifi(folder: Path) -> None:
     options = {"key": driver.new_key(), "kind": PinnedLabDevice}
     with swarm_in_lab(folder, [2500] * 2, "wifi", driver.GRANITE, **options) as (idle, busy):
-        driver.wait_quiet([idle, busy])
+        driver.drain([idle, busy])
         if len(idle.wait()["node"]["routes"]["answering_alone"]) != 2:
             raise driver.Failed("the devices do not answer alone")
         with busy.busy(2):
@@ -96,7 +96,7 @@ def four(folder: Path) -> None:
         "swarm": {"spans": False},
     }
     with swarm_in_lab(folder, [1000] * 4, model=driver.GRANITE, **options) as devices:
-        wait_quiet(devices)
+        drain(devices)
         decode(devices[0], "four equal cores")
         devices[0].lab.clock.equip(3, Machine(LAB_SPEED / 3))
         follow(devices[0], True)

@@ -24,7 +24,7 @@ from benchmarks.distributed.swarm import TEXT, complete, measure, request_for
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from lab.daemons import driver
-from lab.daemons.lab_swarm import LabDevice, swarm_in_lab, wait_quiet
+from lab.daemons.lab_swarm import LabDevice, drain, swarm_in_lab
 from lab.network import Machine, missing
 
 DEVICES = 4
@@ -63,7 +63,7 @@ def started(manifest: Manifest, count: int, dilation: float) -> Iterator[list[La
             engine={"context_tokens": 2 * sum(LONG)},
         ) as devices,
     ):
-        wait_quiet(devices)
+        drain(devices)
         yield devices
 
 
@@ -78,7 +78,7 @@ def follow(devices: list[LabDevice], request: dict) -> None:
         for count in range(1, REQUESTS_MAX + 1):
             complete(asked, request)
             if routes(asked)["epoch"] != epoch:
-                wait_quiet(devices)
+                drain(devices)
                 complete(asked, request | {"prompt": request["prompt"][:8], "max_tokens": 4})
                 found = routes(asked)
                 print(f"after {count} requests, for {found['tuned_for']}: {found['summary']}")

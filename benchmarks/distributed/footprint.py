@@ -99,7 +99,7 @@ def main() -> None:
         swarm_in_lab(Path(folder), budgets_mb, model=args.model, key=driver.new_key()) as devices,
     ):
         driver.wait_settled([*devices], len(devices), devices[0].now())
-        driver.wait_quiet(devices)
+        driver.drain(devices)
         time.sleep(args.rest)
         before = [counters(device) for device in devices]
         time.sleep(args.seconds)

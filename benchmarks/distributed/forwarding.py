@@ -24,7 +24,7 @@ from benchmarks.distributed.swarm import ANSWER_S_MAX, TEXT, budget_mb
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store, default_store
 from lab.daemons import driver
-from lab.daemons.lab_swarm import LabDevice, swarm_in_lab, wait_quiet
+from lab.daemons.lab_swarm import LabDevice, drain, swarm_in_lab
 from lab.network import Machine, missing
 
 TOPICS = "the sea", "a mountain", "an old town", "a long winter"
@@ -83,7 +83,7 @@ def swarm(
         tempfile.TemporaryDirectory() as folder,
         swarm_in_lab(Path(folder), budgets, profile, model.name, **options) as devices,
     ):
-        wait_quiet(devices)
+        drain(devices)
         print(devices[0].status()["node"]["routes"]["summary"], file=sys.stderr)
         with devices[0].lab.fast_forward():
             for device in devices:
@@ -175,7 +175,7 @@ def embeddings(speed: float, repeats: int) -> None:
         asked.wait(
             lambda s: sum(m["sparing"] for m in s["node"]["members"]) == 2 * (route == "/pause")
         )
-        wait_quiet(devices)
+        drain(devices)
         began_s, bodies = asked.now(), ({"model": ENCODER, "input": each} for each in inputs)
         with ThreadPoolExecutor(len(inputs)) as pool:
             for code, answer in pool.map(partial(asked.request, "POST", "/api/embed"), bodies):
@@ -188,7 +188,7 @@ def embeddings(speed: float, repeats: int) -> None:
         swarm_in_lab(Path(folder), [600] * 3, machines=machines, key=driver.new_key()) as devices,
     ):
         asked, *others = devices
-        wait_quiet(devices)
+        drain(devices)
         took_s("/resume", texts[:30])
         gains = [took_s("/pause", texts) / took_s("/resume", texts) for _ in range(repeats)]
         row(f"{TEXTS} requests for embeddings: three devices over one", gains)

@@ -51,7 +51,7 @@ from coeld.store.store import Store
 from coeld.ui.bench_swarm import split_s
 from lab.daemons import driver
 from lab.daemons.agents import Section
-from lab.daemons.lab_swarm import LabDevice, group_size, swarm_in_lab, wait_quiet
+from lab.daemons.lab_swarm import LabDevice, drain, group_size, swarm_in_lab
 from lab.models import random_gguf
 from lab.models.importing import import_file
 from lab.models.repeated_layers import import_few, repeated
@@ -225,7 +225,7 @@ def swarm(
         for a, b in permutations(lab.addresses, 2) if mode in SETTLING_LINKS else ():
             lab.link(a, b, **SETTLING_LINKS[mode])
         with lab.fast_forward():
-            wait_quiet(devices)
+            drain(devices)
             usage = complete(devices[0], request | {"max_tokens": 4})  # warms caches
         wire(lab, profile)
         yield next(each for each in devices if each.name == usage["coordinator"])

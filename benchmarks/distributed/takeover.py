@@ -31,7 +31,7 @@ def lose(devices: list[Member], scene: str, role: int) -> tuple[float, int]:
     """Return the longest pause of the running answers, and the tokens computed again."""
     members = roles(devices)
     victim, entry, lab = members[role], members[2], members[0].lab
-    driver.wait_quiet(devices)
+    driver.drain(devices)
 
     def chats(number: int, tokens: int) -> list[Chat]:
         prompts = (f"Write story {next(_numbers)}, about the sea." for _ in range(number))

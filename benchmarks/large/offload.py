@@ -34,7 +34,7 @@ from coeld.store.store import Store, default_store
 from coeld.wire.status import DaemonStatus
 from lab.daemons import driver
 from lab.daemons.driver import COELD, GRANITE
-from lab.daemons.lab_swarm import swarm_in_lab, wait_quiet
+from lab.daemons.lab_swarm import drain, swarm_in_lab
 from lab.network import Machine, cgroups
 
 ENTER = 'for g in $0; do echo 0 > "$g/cgroup.procs"; done && exec "$@"'
@@ -100,7 +100,7 @@ def daemon(model: str, memory_bytes: int = 0, budget_mb: int = 0) -> Iterator[De
         device.configure(port, port, budget_mb, THREADS)
         device.start()
         stack.callback(driver.stop, [device])
-        driver.wait_quiet([device])
+        driver.drain([device])
         yield device
         if device.limits.group.oom_kills():
             raise driver.Failed("the kernel has killed a process for lack of memory")
@@ -229,7 +229,7 @@ def failover(_arguments: argparse.Namespace) -> None:
     with tempfile.TemporaryDirectory() as name:
         options = {"machines": [Machine()] * 3, "key": driver.new_key()}
         with swarm_in_lab(Path(name), [520] * 3, "lan", GRANITE, **options) as devices:
-            wait_quiet(devices)
+            drain(devices)
             victims = dict(zip((20, 60), devices[1:], strict=True))
             with devices[0].lab.fast_forward():
                 expected = essay(devices[0], "bees", 100)

@@ -86,7 +86,7 @@ def three_devices(folder: Path, repeats: int) -> None:
             f"{time.monotonic() - started:.1f} s",
             command,
         )
-        driver.wait_quiet(devices)
+        driver.drain(devices)
         usages = [last_usage(devices[0])[0] for _ in range(repeats + 1)][1:]
         speeds = sorted(usage["x_coeld"]["decode_tokens_per_s"] for usage in usages)
         value = (

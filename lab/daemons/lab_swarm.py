@@ -154,10 +154,10 @@ def swarm_in_lab(
             driver.stop(devices)
 
 
-def wait_quiet(devices: Sequence[LabDevice]) -> None:
-    """driver.wait_quiet with as little dilation as possible."""
+def drain(devices: Sequence[LabDevice]) -> None:
+    """driver.drain with as little dilation as possible."""
     with devices[0].lab.fast_forward():
-        driver.wait_quiet(devices)
+        driver.drain(devices)
 
 
 def group_size(device: LabDevice) -> int:

@@ -50,7 +50,7 @@ class Swarm:
             device.set(api={"tcp_port": PORT, "listen": ["0.0.0.0"]})
         unite(devices)
         self.key = re.findall(r"coeld-[\w-]{40,}", devices[0].coeld("key", "add", "laptop"))[0]
-        driver.wait_quiet(devices)
+        driver.drain(devices)
         with lab.inside("laptop"):
             self.expected = "".join(self.answer())
 
@@ -74,7 +74,7 @@ class Swarm:
             if not device.up:
                 self.cables[device.name].plug()
                 device.start()
-        driver.wait_quiet(self.devices)
+        driver.drain(self.devices)
 
 
 @pytest.fixture(scope="module")

@@ -44,7 +44,7 @@ def test_with_room_for_three_ranks(granite_store: Store, tmp_path: Path, monkeyp
         before, expected = asked.status()["node"], transcribe(asked, PROMPT, TOKENS)
         for stalled in others:
             assert answer_with_a_stall(asked, stalled, devices)[0].text == expected.text
-        driver.wait_quiet(devices)
+        driver.drain(devices)
         after = asked.status()["node"]
         assert after["routes"]["fingerprint"] == before["routes"]["fingerprint"]
         assert not any(member["relapses"] for member in after["members"])
@@ -69,7 +69,7 @@ def boards(
     budgets = [round((demand.trunk_bytes + room) / 1e6)] * 4
     options = {"model": model, "machines": [machine] * 4, "key": driver.new_key()}
     with swarm_in_lab(folder, budgets, **options) as devices, devices[0].lab.fast_forward():
-        driver.wait_quiet(devices)
+        driver.drain(devices)
         yield devices
 
 
@@ -121,7 +121,7 @@ def answer_with_a_stall(
 
 
 def wait_for_empty_pools(devices: list[LabDevice], at_rest_bytes: int) -> None:
-    waiting = {"within_s": driver.QUIET_S_MAX, "poll_s": 0.5, "clock": devices[0]}
+    waiting = {"within_s": driver.DRAIN_S_MAX, "poll_s": 0.5, "clock": devices[0]}
     until(lambda: held_bytes(devices) <= at_rest_bytes, "what was read ahead stays", **waiting)
 
 

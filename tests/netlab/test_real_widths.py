@@ -18,7 +18,7 @@ from coeld.importing.importer import Precision, import_checkpoint
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from lab.daemons import driver
-from lab.daemons.lab_swarm import LabDevice, swarm_in_lab, wait_quiet
+from lab.daemons.lab_swarm import LabDevice, drain, swarm_in_lab
 from lab.models import random_hybrids, random_minicpm5
 from lab.models.importing import import_file, quiet
 from lab.network import missing
@@ -64,7 +64,7 @@ def device(request, tmp_path_factory) -> Iterator[LabDevice]:
         with swarm_in_lab(
             folder, [budget_mb] * count, "lan", name, key=driver.new_key()
         ) as devices:
-            wait_quiet(devices)
+            drain(devices)
             assert sum(driver.lots_served(each) > 0 for each in devices) == count
             yield devices[0]
     shutil.rmtree(store.root)
