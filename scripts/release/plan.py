@@ -18,6 +18,7 @@ YIELDING = "nice -n 5 env OPENBLAS_NUM_THREADS=1 "
 """Steps that only compute leave the processor to those whose daemons have deadlines."""
 
 ALLOWED_SKIPS = (
+    "needs --full",
     "x86 only",
     "needs (AVX2|AVX-512|VNNI or Arm)",
     "CUDA may work here",

@@ -23,6 +23,7 @@ pytestmark = pytest.mark.skipif(REASON is not None, reason=REASON or "")
 
 
 @pytest.mark.parametrize(("grouped", "ends"), [(False, "ab"), (True, "ab"), (True, "bc")])
+@pytest.mark.timing
 def test_a_cut_link_costs_a_pause_and_not_the_answer(tmp_path: Path, grouped, ends) -> None:
     manifest = import_file(Store(tmp_path), write_tiny_llama(tmp_path / "t.gguf", layers=3), "tiny")
     lots = manifest.demand().lots()

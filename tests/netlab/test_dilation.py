@@ -17,7 +17,11 @@ from lab.network import PROFILES, Disk, Lab, Machine, missing
 from lab.network.lab import ROOT
 
 REASON = missing()
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(REASON is not None, reason=REASON or "")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timing,
+    pytest.mark.skipif(REASON is not None, reason=REASON or ""),
+]
 K = 3
 DISK = Disk(mb_per_s=20)
 TIMED = """

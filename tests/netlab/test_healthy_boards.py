@@ -12,6 +12,7 @@ from lab.daemons import driver
 from lab.daemons.lab_swarm import LabDevice, Transcript, swarm_in_lab, transcribe
 from lab.daemons.pi_sensors import PiSensors
 from lab.network import Disk, Machine, missing
+from lab.sizes import sized
 from lab.waiting import until
 from tests.conftest import GRANITE
 from tests.harness.homes import MODEL, install_model
@@ -19,6 +20,7 @@ from tests.harness.homes import MODEL, install_model
 pytestmark = [
     pytest.mark.swarm,
     pytest.mark.slow,
+    pytest.mark.timing,
     pytest.mark.skipif(bool(missing()), reason=missing() or ""),
 ]
 PROMPT, TOKENS = "Write a long story about a lighthouse keeper.", 100
@@ -32,6 +34,7 @@ def test_with_a_generated_model(tmp_path: Path, monkeypatch) -> None:
 
 
 @pytest.mark.model
+@pytest.mark.skipif(sized(True, False), reason="needs --full")
 def test_with_granite(granite_store: Store, tmp_path: Path, monkeypatch) -> None:
     assert_nobody_loses_work(tmp_path, monkeypatch, GRANITE, Machine(0.5, Disk(20)), 0.3)
 

@@ -30,6 +30,7 @@ def shared_store(real_store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COELD_STORE", str(real_store.root))
 
 
+@pytest.mark.timing
 def test_over_wifi_an_empty_device_serves_soon_after_joining(
     tmp_path: Path, real_store: Store
 ) -> None:
@@ -87,6 +88,7 @@ def is_quiet(device: HomeDevice) -> bool:
     return load <= LOAD_MAX and sent <= SENT_PER_S_MAX and 60 * written <= 8000
 
 
+@pytest.mark.timing
 def test_a_device_that_nobody_asks_comes_to_rest(tmp_path: Path) -> None:
     with household(tmp_path, [driver.budget_mb(3)] * 3) as devices:
         unite(devices)

@@ -38,6 +38,7 @@ def default_recovery_s(lab: Lab) -> float:
 
 
 @pytest.mark.parametrize("route", [(), (Span(A, 0, 1), Span(B, 1, 3))], ids=["in step", "spans"])
+@pytest.mark.timing
 def test_answers_go_on_though_three_packets_in_ten_are_lost(tiny, tiny_store, route) -> None:
     shares = {"a": LOTS[:EXPERTS], "b": LOTS}
     options = {"call_deadline_ms": 1000, "patience_s": 30}

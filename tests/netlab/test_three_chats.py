@@ -10,7 +10,7 @@ from lab.daemons.lab_swarm import swarm_in_lab
 from lab.network import Machine, missing
 from tests.harness.trio import SAMPLED, Trio, three_chats_outlive_a_device
 
-pytestmark = [pytest.mark.slow, pytest.mark.swarm]
+pytestmark = [pytest.mark.slow, pytest.mark.timing, pytest.mark.swarm]
 
 
 def test_all_three_texts_are_what_a_lone_device_writes(
