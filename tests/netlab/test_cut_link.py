@@ -10,10 +10,14 @@ from coeld.engine.parallel.transport.client import Peers
 from coeld.errors import PeerSlow
 from coeld.store.store import Store
 from coeld.swarm.deployment.fleet import FAST_LINK_US
+from lab.daemons import driver
+from lab.daemons.group import Chat, GroupDevice, roles
+from lab.daemons.lab_swarm import LabDevice, swarm_in_lab
 from lab.engines.layouts import Span
 from lab.models.importing import import_file
 from lab.models.tiny_gguf import write_tiny_llama
 from lab.network import PROFILES, Lab, missing
+from tests.harness.homes import BUDGET_MB, MODEL
 from tests.harness.lab_engines import engines_in, node_of
 from tests.harness.links import monitoring, record
 from tests.harness.peer_ends import CALLER, connect, introduction
@@ -63,3 +67,26 @@ def test_a_link_that_is_down_counts_as_too_slow_for_a_group() -> None:
         with pytest.raises(PeerSlow, match="silent"):
             connect(pool, there)
     assert link.rtt_us > FAST_LINK_US
+
+
+@pytest.mark.slow
+def test_an_encrypted_relay_waits_for_its_connection(tmp_path, home_store, monkeypatch) -> None:
+    """On loopback, a connection is ready at once for the first bytes of TLS."""
+    monkeypatch.setenv("COELD_STORE", str(home_store.root))
+    options = {"model": MODEL, "key": driver.new_key(), "kind": Rank}
+    with swarm_in_lab(
+        tmp_path, [BUDGET_MB] * 3, engine={"call_deadline_ms": 4000, "patience_s": 30.0}, **options
+    ) as devices:
+        devices[0].lab.prioritize()
+        leader, one, other = roles(devices)
+        expected = Chat(leader, "Hi", 2).finish().text
+        for rank in one, other:
+            leader.lab.link(leader.name, rank.name, delay_s=0.05)
+        leader.lab.cut(one.name, other.name)
+        leader.lab.cut(other.name, one.name)
+        chat = Chat(leader, "Hi", 2).finish()
+        assert (chat.text, len(chat.details["devices"])) == (expected, 3)
+
+
+class Rank(GroupDevice, LabDevice):
+    """It seems so slow that all devices form one group."""

@@ -1,6 +1,7 @@
 """Serves one incoming connection, as a stage, a rank, a standby or a relay."""
 
 import contextlib
+import select
 import time
 from collections.abc import Callable, Iterable
 from itertools import pairwise
@@ -19,7 +20,7 @@ from coeld.engine.parallel.transport import frames
 from coeld.engine.parallel.transport.channel import MEET_S, Meetings
 from coeld.engine.parallel.transport.connection import Connection, relay
 from coeld.engine.parallel.transport.frames import PeerReply
-from coeld.engine.parallel.transport.sockets import dial, peer_error
+from coeld.engine.parallel.transport.sockets import arrives, dial, peer_error
 from coeld.engine.parallel.waits import WAITS
 from coeld.errors import (
     CacheFull,
@@ -29,8 +30,10 @@ from coeld.errors import (
     PeerBusy,
     PeerError,
     PeerRefused,
+    PeerSlow,
 )
 from coeld.sizing.facts import BATCH_TOKENS_MAX
+from coeld.wire.health import AGENT_DEADLINES
 from coeld.wire.layout import StageBlocks, covers, ranks
 
 SEQUENCES_MAX: Final = 64
@@ -259,4 +262,9 @@ class IncomingCalls:
         except OSError as exc:
             raise peer_error(exc) from exc
         with contextlib.closing(onward):
+            # TLS cannot begin before this, and `relay` would wait for its answer.
+            if not arrives(
+                onward.sock, AGENT_DEADLINES * self._local.peers.deadline_s, select.POLLOUT
+            ):
+                raise PeerSlow("no connection before the deadline")
             relay(self._connection, onward)
