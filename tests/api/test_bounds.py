@@ -19,6 +19,7 @@ from lab.daemons.agents import Daemon, UnixConnection, running, serving
 from lab.models import tiny_gguf
 from lab.models.importing import import_file
 from lab.models.tiny_encoders import write_reranker
+from lab.sizes import sized
 from tests.harness.amplifiers import ROUTES
 
 GROWTH_BYTES_MAX = 128_000_000
@@ -84,7 +85,7 @@ def test_every_route_has_requests_that_try_its_bounds(device: Daemon) -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 9))]
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, sized(2, 9)))]
 )
 def test_a_small_request_takes_little_memory_on_every_route(device: Daemon, seed: int) -> None:
     for route, bodies in ROUTES.items():

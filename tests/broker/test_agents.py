@@ -117,7 +117,9 @@ def test_coeld_runs_in_a_checkout_whose_kernels_nobody_has_built(tmp_path: Path)
         device.kill()
 
 
-def test_a_killed_agent_is_missed_and_its_return_is_noticed(swarm: list[Device]) -> None:
+def test_a_killed_agent_is_missed_until_it_returns_and_a_killed_engine_is_replaced(
+    swarm: list[Device],
+) -> None:
     victim, *others = swarm
     victim.kill()
     for device in others:
@@ -126,12 +128,9 @@ def test_a_killed_agent_is_missed_and_its_return_is_noticed(swarm: list[Device])
     wait_settled(swarm)
     assert victim.status()["node"]["incarnation"] == 2
 
-
-def test_a_killed_engine_is_replaced_and_its_lots_are_served_again(swarm: list[Device]) -> None:
-    device = swarm[1]
-    (engine,) = device.children()
+    (engine,) = others[0].children()
     engine.kill()
-    device.wait(lambda status: status["engine"]["restarts"] == 1 and serving(status))
+    others[0].wait(lambda status: status["engine"]["restarts"] == 1 and serving(status))
     wait_settled(swarm)
 
 

@@ -31,6 +31,7 @@ def together(status: dict[str, Any]) -> bool:
 
 
 @MULTICAST
+@pytest.mark.timing
 def test_an_empty_device_joins_with_a_code_gets_the_model_and_is_shut_out_again(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -99,6 +100,7 @@ def test_a_new_address_is_told_while_the_device_runs(tmp_path: Path) -> None:
 
 
 @MULTICAST
+@pytest.mark.timing
 def test_who_stays_gets_the_new_key_and_who_is_removed_does_not(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

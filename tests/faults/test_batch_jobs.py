@@ -15,11 +15,13 @@ from lab.daemons import driver
 from lab.daemons.group import GroupDevice
 from lab.models.importing import import_file
 from lab.models.tiny_encoders import write_encoder
+from lab.sizes import sized
 from lab.waiting import until
+from tests.conftest import REAL_MODEL
 from tests.harness.trio import paused
 
 pytestmark = pytest.mark.swarm
-DOCUMENTS = 200
+DOCUMENTS = sized(100, 200)
 TOPICS = "rent", "bees", "taxes", "trains"
 SCHEMA = {
     "type": "object",
@@ -99,8 +101,9 @@ def test_a_question_passes_a_batch_that_outlives_a_device(tiny_gguf, tmp_path) -
 
 
 @pytest.mark.slow
-def test_the_same_with_trained_models(granite_store, tmp_path) -> None:
-    budget_mb = driver.budget_mb(3, driver.GRANITE)
-    with running(granite_store, tmp_path, driver.GRANITE, budget_mb) as (devices, url):
+def test_the_same_with_trained_models(request, tmp_path) -> None:
+    fixture, model = sized(("real_store", REAL_MODEL), ("granite_store", driver.GRANITE))
+    store = request.getfixturevalue(fixture)
+    with running(store, tmp_path, model, driver.budget_mb(3, model)) as (devices, url):
         start(devices, "all-minilm-l6-v2")
         asyncio.run(share(devices, url, "all-minilm-l6-v2"))

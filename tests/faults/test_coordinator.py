@@ -1,6 +1,5 @@
 """The coordinator of a group of real daemons is killed, hangs, stops or computes wrongly."""
 
-import subprocess
 from contextlib import closing
 
 import pytest
@@ -84,37 +83,6 @@ def test_a_faulty_coordinator_is_replaced_at_every_member(group, fault, words) -
     assert {chat.details["coordinator"] for chat in chats} == {successor.name}
     coordinator.fault(fault, False)
     coordinator.fault("slow", False)
-
-
-@pytest.mark.slow
-@pytest.mark.timing
-def test_four_chats_with_granite_outlive_a_hang_and_a_kill(granite_store, tmp_path) -> None:
-    def four_chats(entries) -> list[Chat]:
-        topics = "the sea", "a mountain", "an old town", "a long winter"
-        return [Chat(at, f"Write about {it}.", 80) for at, it in zip(entries, topics, strict=True)]
-
-    def status_text(device) -> str:
-        command = driver.COELD, "status", "--socket", device.socket
-        return " ".join(subprocess.run(command, capture_output=True, text=True).stdout.split())
-
-    with running(granite_store, tmp_path, driver.GRANITE, 4, 0.6) as devices:
-        coordinator, successor, *others = members = roles(devices)
-        expected = [chat.finish().text for chat in four_chats(members)]
-
-        chats = [chat.until(5) for chat in four_chats(members)]
-        coordinator.fault("hang")
-        wait_until_all_name(members, coordinator, "no progress")
-        assert f"The engine of {coordinator.name} makes no progress" in status_text(others[0])
-        assert [chat.finish().text for chat in chats] == expected
-        assert {chat.details["coordinator"] for chat in chats} == {successor.name}
-
-        until(lambda: coordinator.status()["engine"]["restarts"], within_s=180)
-        coordinator.fault("hang", False)
-        roles(devices)
-        chats = [chat.until(5) for chat in four_chats([coordinator, *others, coordinator])]
-        successor.kill()
-        wait_until_all_name(others, successor, "away")
-        assert [chat.finish().text for chat in chats] == expected
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from lab.daemons.agents import ROOT
+from lab.sizes import sized
 from tests.harness.histories.model import generate, parse
 from tests.harness.histories.runner import HistoryFailed, run
 from tests.harness.releases import PREVIOUS, source_of
@@ -52,9 +53,9 @@ def test_forwarded_answers_outlive_what_happens_to_other_members(tmp_path: Path)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(sized(1, 4)))
 def test_a_long_history(tmp_path: Path, seed: int) -> None:
-    run(generate(seed, 100), tmp_path)
+    run(generate(seed, sized(40, 100)), tmp_path)
 
 
 @pytest.mark.slow

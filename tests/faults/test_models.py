@@ -254,6 +254,7 @@ def test_the_models_of_a_device_that_is_away_stay_listed(pair: list[Device]) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 def test_two_clients_take_turns_where_one_model_fits(tmp_path: Path) -> None:
     store = Store(tmp_path / "store")
     for seed, (name, layers) in enumerate((("tiny", 24), ("other", 24), ("huge", 120))):

@@ -16,6 +16,7 @@ from coeld.swarm.update.conflicts import kept_name
 from lab.daemons.agents import DAEMON
 from lab.daemons.several_models import coeld, streaming, swarm_of
 from lab.models.tiny_encoders import write_encoder
+from lab.sizes import sized
 from tests.conftest import GRANITE
 from tests.harness.damage import KINDS, damage, files_in, flip_a_number, without_checksum
 
@@ -94,15 +95,13 @@ def restart_with_flipped_bit(devices, stores, name, card):
 
 
 CARDS = "no spare copy", "lost file", "spare copy"
+TINY, TRAINED = ("tiny_store", "tiny", 100), ("granite_store", GRANITE, 800)
 
 
 @pytest.mark.parametrize(
     ("source", "name", "budget_mb", "cards"),
-    [
-        ("tiny_store", "tiny", 100, CARDS[:1]),
-        pytest.param("granite_store", GRANITE, 800, CARDS, marks=[slow, pytest.mark.model]),
-    ],
-    ids=["tiny", "granite"],
+    [(*TINY, CARDS[:1]), pytest.param(*sized(TINY, TRAINED), CARDS, marks=slow)],
+    ids=["one card", "all cards"],
 )
 def test_a_flipped_bit_in_a_manifest_changes_no_answer(
     request, tmp_path, source, name, budget_mb, cards
@@ -140,10 +139,10 @@ def vector(device):
 
 
 @slow
-@pytest.mark.parametrize("kind", KINDS)
-def test_every_file_of_state_and_store_comes_back_or_is_named(tmp_path, tiny_store, kind):
+@pytest.mark.parametrize("kinds", sized([KINDS], [[kind] for kind in KINDS]), ids="-".join)
+def test_every_file_of_state_and_store_comes_back_or_is_named(tmp_path, tiny_store, kinds):
     with swarm(tmp_path, tiny_store) as (devices, stores):
-        device, store, rng = devices[1], stores[1], Random(kind)
+        device, store, rng = devices[1], stores[1], Random(kinds[0])
         state = device.folder / "state"
         add_encoder(devices, stores)
         for command in "pause", "resume", "key add webui", "model cp tiny second":
@@ -171,7 +170,7 @@ def test_every_file_of_state_and_store_comes_back_or_is_named(tmp_path, tiny_sto
         for victims in small, spares, [*weights], replicated:
             device.stop()
             for path in victims:
-                damage(path, kind, rng)
+                damage(path, rng.choice(kinds), rng)
             device.start().wait(is_repaired)
             all_ready(devices)
             assert observed() == before

@@ -1,4 +1,4 @@
-"""Granite on three daemons, beside a fourth that answers pings but no request for KV pages."""
+"""A model on three daemons, beside a fourth that answers pings but no request for KV pages."""
 
 import subprocess
 import time
@@ -8,9 +8,10 @@ from typing import NamedTuple
 import pytest
 
 from lab.daemons import driver
+from lab.sizes import sized
 from lab.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.swarm]
+pytestmark = [pytest.mark.slow, pytest.mark.swarm, pytest.mark.timing]
 STORY = "Write a long story about a lighthouse keeper."
 SITECUSTOMIZE = """
 import pathlib, sys, threading
@@ -55,22 +56,14 @@ def play(device: driver.Device, weeks: list[int]) -> Round:
     return Round("".join(pieces), time.monotonic() - began_s)
 
 
-def test_three_devices_keep_their_pace_while_a_fourth_is_stuck(
-    granite_store, tmp_path, monkeypatch
-):
-    key, ports = driver.new_key(), driver.free_ports(4)
-    devices = [
-        driver.Device(n, tmp_path / f"d{n}", model=driver.GRANITE, key=key) for n in range(4)
-    ]
-    *three, fourth = devices
-    demand = granite_store.manifest(driver.GRANITE).demand()
-    budgets_mb = [*[driver.budget_mb(4, driver.GRANITE) + 100] * 3, demand.trunk_bytes // 10**6 + 1]
-    for device, port, budget_mb in zip(devices, ports, budgets_mb, strict=True):
-        device.offload = False
-        device.configure(port, ports[0], budget_mb, threads=1)
-        device.set(engine={"prefix_cache_disk_mb": 500})
-    (fourth.folder / "sitecustomize.py").write_text(SITECUSTOMIZE)
-    try:
+def test_three_devices_keep_their_pace_while_a_fourth_is_stuck(request, tmp_path, monkeypatch):
+    fixture, model = sized(("real_store", driver.MODEL), ("granite_store", driver.GRANITE))
+    trunk_mb = request.getfixturevalue(fixture).manifest(model).demand().trunk_bytes // 10**6
+    budgets_mb = [driver.budget_mb(4, model) + sized(8, 100)] * 3 + [trunk_mb + 1]
+    options = {"settings": {"engine": {"prefix_cache_disk_mb": 500}}, "key": driver.new_key()}
+    with driver.configured(tmp_path, budgets_mb, model=model, offload=False, **options) as devices:
+        *three, fourth = devices
+        (fourth.folder / "sitecustomize.py").write_text(SITECUSTOMIZE)
         for device in three:
             device.start()
         with monkeypatch.context() as patch:
@@ -90,7 +83,7 @@ def test_three_devices_keep_their_pace_while_a_fourth_is_stuck(
         assert cached_share(three[1], 4) > 0.9
 
         # Removing it discards all that it may have computed, in memory and on disk.
-        saved = [*tmp_path.glob("d[012]/state/prefix-cache/*/*")]
+        saved = [*tmp_path.glob("d[123]/state/prefix-cache/*/*")]
         assert saved
         command = three[0].command("remove", fourth.name, "--config", three[0].config)
         subprocess.run(command, check=True, stdin=subprocess.DEVNULL)
@@ -103,5 +96,3 @@ def test_three_devices_keep_their_pace_while_a_fourth_is_stuck(
             device.start()
         driver.drain(three)
         assert cached_share(three[2], 4) > 0.8, "all full pages survive a restart after that flush"
-    finally:
-        driver.stop(devices)

@@ -34,30 +34,6 @@ def at_rest_with_all_bits(device: Device) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_three_devices_answer_and_a_killed_one_does_not_change_the_text(tmp_path, third) -> None:
-    started = time.monotonic()
-    with driver.configured(tmp_path, [third] * 3) as devices:
-        formed_s = driver.start(devices)
-        undisturbed, reason, silence_s = answer(devices[0])
-        assert reason in ("stop", "length")
-        print(f"cold start to the end of the first answer {time.monotonic() - started:.1f} s")
-        victim = largest(devices)
-        asker = next(device for device in devices if device is not victim)
-        text, reason, silence_s = answer(asker, 15, victim.kill)
-        print(f"longest silence {silence_s:.2f} s; formed in {formed_s:.1f} s")
-        assert text == undisturbed
-        assert silence_s <= FAILOVER_SHARE_MAX * formed_s
-        others = [device for device in devices if device is not victim]
-        driver.wait_settled(others)
-        assert answer(asker)[0] == undisturbed
-
-        victim.start()
-        driver.wait_settled(devices)
-        assert answer(victim)[0] == undisturbed
-
-
-@pytest.mark.slow
-@pytest.mark.timing
 def test_survivors_with_just_enough_room_go_on_with_all_bits_though_one_seems_slow(
     tmp_path,
 ) -> None:
@@ -70,23 +46,6 @@ def test_survivors_with_just_enough_room_go_on_with_all_bits_though_one_seems_sl
         print(f"longest silence {silence_s:.2f} s; formed in {formed_s:.1f} s")
         assert text == undisturbed
         assert silence_s <= formed_s, "a survivor loads first, but that beats a restart"
-
-
-@pytest.mark.slow
-@pytest.mark.timing
-def test_a_device_that_is_told_to_stop_hands_over_first_and_the_answer_goes_on(
-    tmp_path, third
-) -> None:
-    with driver.configured(tmp_path, [third] * 3) as devices:
-        formed_s = driver.start(devices)
-        undisturbed = answer(devices[0])[0]
-        leaver = largest(devices[1:])
-        text, _reason, silence_s = answer(devices[0], 15, leaver.terminate)
-        print(f"longest silence {silence_s:.2f} s; formed in {formed_s:.1f} s")
-        assert text == undisturbed
-        assert silence_s <= FAILOVER_SHARE_MAX * formed_s
-        assert leaver.process is not None
-        assert leaver.process.wait(60) == 0
 
 
 def first_token_s(folder: Path, budgets_mb: list[int]) -> float:

@@ -4,14 +4,15 @@ import time
 
 from lab.daemons import driver
 from lab.daemons.driver import Device
+from lab.sizes import sized
 
 PROMPT = "Explain in a few sentences why the sky is blue."
 FAILOVER_SHARE_MAX = 0.5
 """A failover pauses an answer for at most this share of the time that the swarm took to form."""
-SAMPLED_TOKENS = 600
+TOKENS, SAMPLED_TOKENS = sized(60, 120), 600
 
 
-def answer(device: Device, at: int = -1, then=None, tokens: int = 120) -> tuple[str, str, float]:
+def answer(device: Device, at: int = -1, then=None, tokens: int = TOKENS) -> tuple[str, str, float]:
     """Greedy text, finish reason and the longest silence; `then` is called after `at` pieces."""
     text, reason, silence_s, pieces, last = "", "", 0.0, 0, None
     for chunk in driver.stream(device.socket, PROMPT, tokens):

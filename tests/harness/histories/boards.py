@@ -92,6 +92,7 @@ class Board(FolderHost):
             network={"host": "localhost", "mqtt_port": self.port},
             swarm={"name": f"s{self.port}", "neighbours": [f"127.0.0.1:{n}" for n in neighbours]},
         )
+        self._daemon.set(swarm={"silence_ms": None})  # members miss a removed device by its silence
         self.script["SOCKET"] = str(self._daemon.socket)
         self.install(f"{self.home}/releases/1-python/bin/python")
         self._daemon.seed_identity()
