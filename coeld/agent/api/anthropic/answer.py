@@ -1,12 +1,12 @@
 """Builds responses of Anthropic's Messages API: the message and its stream events. Pure."""
 
-import json
 from typing import Any, Final
 
 from coeld.agent.api.anthropic.request import parse
 from coeld.agent.api.exchange import Exchange, named_event
 from coeld.agent.api.failures import as_anthropic, failure
 from coeld.agent.api.openai.answer import omissions
+from coeld.agent.api.openai.request import loads
 from coeld.errors import CoeldError
 from coeld.wire.requests import (
     Admitted,
@@ -58,7 +58,7 @@ class Messages(Exchange):
             case CallBegun(call_id=ident, name=name):
                 return self._start({"type": "tool_use", "id": ident, "name": name, "input": {}})
             case Arguments(text=text):  # the engine sends a call's arguments whole
-                self._content[-1]["input"] = json.loads(text)
+                self._content[-1]["input"] = loads(text)
                 return self._delta("input_json", partial_json=text)
             case Done():
                 return self._stop_block() + self._finish(piece)

@@ -4,7 +4,6 @@ Ollama silently cuts a conversation that exceeds the context; here that takes `t
 `num_ctx`.
 """
 
-import json
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -24,6 +23,7 @@ from coeld.agent.api.openai.request import (
     SHARED,
     ParsedBody,
     json_object,
+    loads,
     parse,
     shared,
     typed,
@@ -269,7 +269,7 @@ def _calls(pieces: list[AnswerEvent]) -> list[dict[str, Any]]:
     for begun in (one for one in pieces if isinstance(one, CallBegun)):
         parts = (s.text for s in pieces if isinstance(s, Arguments) and s.index == begun.index)
         try:
-            arguments = json.loads("".join(parts) or "{}")
+            arguments = loads("".join(parts) or "{}")
         except ValueError:
             continue  # cut off by max_tokens
         function = {"index": begun.index, "name": begun.name, "arguments": arguments}

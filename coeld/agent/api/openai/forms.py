@@ -249,7 +249,9 @@ def _choice(params: ToolFields) -> tuple[str, set[str] | None]:
     if isinstance(choice, FunctionName):
         return "required", {choice.name}
     if choice.allowed_tools:
-        several = (tool.get("function", tool) for tool in choice.allowed_tools.tools)
+        several = [tool.get("function", tool) for tool in choice.allowed_tools.tools]
+        if not all(isinstance(one, dict) for one in several):
+            raise BadRequest('tool_choice: give each function as {"name": …}.', "tool_choice")
         return choice.allowed_tools.mode, {str(one.get("name")) for one in several}
     name = choice.function.name if choice.function else choice.name
     if name is None:

@@ -10,6 +10,7 @@ our own options.
 import contextlib
 import json
 import re
+import sys
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
@@ -420,15 +421,20 @@ def _too_many_containers(body: bytes) -> bool:
 
 def loads(text: str | bytes) -> Any:
     """Parse JSON. Lone surrogates, which a client leaves when it cuts a string inside an emoji and
-    which no tokenizer accepts, become U+FFFD. Raises ValueError."""
+    which no tokenizer accepts, become U+FFFD. Numbers stay finite. Raises ValueError."""
     with contextlib.suppress(RecursionError):
         try:
             value = msgspec.json.decode(text)  # json would copy it, at up to 4 bytes a character
         except (msgspec.DecodeError, ValueError):  # surrogates, UTF-16, a BOM, or an error
-            value = _without_surrogates(json.loads(text, parse_constant=_reject_constant))
+            value = json.loads(text, parse_constant=_reject_constant, parse_float=_finite)
+            value = _without_surrogates(value)
         if len([*islice(values_by_depth(value), DEPTH_MAX + 1)]) <= DEPTH_MAX:
             return value
     raise ValueError(f"objects and arrays are nested deeper than the limit of {DEPTH_MAX} levels")
+
+
+def _finite(text: str) -> float:
+    return max(-sys.float_info.max, min(float(text), sys.float_info.max))
 
 
 def _reject_constant(text: str) -> None:

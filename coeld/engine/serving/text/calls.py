@@ -29,7 +29,8 @@ _PARAMETER: Final = re.compile(r"<parameter=([^\n]*)>\n(.*?)\n</parameter>\n", r
 _WRAPPED_TEXT: Final = re.compile(f"(.*?){re.escape(END_CDATA)}{SPACE}{END_PARAM}", re.DOTALL)
 _KEY: Final = re.compile(r'\s*[{,]\s*"(\w+)"\s*:\s*')
 _RECIPIENT: Final = re.compile(r"to=functions\.([^\s<]+).*?<\|message\|>")
-_DECODER: Final = json.JSONDecoder(parse_int=str)
+_DECODER: Final = json.JSONDecoder(parse_int=str, parse_constant=int)
+"""`int` raises ValueError for NaN and Infinity."""
 
 
 class Parsed(NamedTuple):
@@ -69,6 +70,8 @@ def parse_calls(text: str, expected: Expected) -> list[Parsed]:
     }[expected.dialect.syntax]
     try:
         found = list(calls)
+        for call in found:  # typed values are copied as they were written
+            _DECODER.decode(call.arguments)
     except (ValueError, KeyError, RecursionError):
         return []
     return found if all(one.name in schemas and one.arguments[0] == "{" for one in found) else []

@@ -9,6 +9,7 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
+from coeld.engine.serving.text.unsafe_numbers import is_costly_divisor, unsafe_number
 from coeld.errors import BadRequest
 from coeld.wire.requests import Tool
 
@@ -53,7 +54,7 @@ def enforceable(schema: Any, strict: bool, param: str, subject: str) -> Schema:
     cause."""
     found: Schema = _closed(schema) if isinstance(schema, dict) else {"allOf": [schema]}
     if not strict:
-        found = mapped(found, _without_unsupported_patterns)
+        found = mapped(found, _without_unsupported)
     if cause := problem(found, strict):
         place, cause = next(_problems(found, strict), ("#", cause))
         raise BadRequest(
@@ -67,7 +68,7 @@ def enforceable(schema: Any, strict: bool, param: str, subject: str) -> Schema:
 def best_effort(schema: Schema) -> Schema:
     """Return a schema for a tool's arguments, in which what cannot be enforced accepts any
     value."""
-    root = mapped(_closed(schema), _without_unsupported_patterns)
+    root = mapped(_closed(schema), _without_unsupported)
     if problem(root):
         root = mapped(root, lambda part, _: {} if problem(standalone(part, root)) else part)
     return root if root and not problem(root) else {"type": "object"}
@@ -75,6 +76,8 @@ def best_effort(schema: Schema) -> Schema:
 
 def problem(schema: Schema, strict: bool = False) -> str:
     """Return why llguidance rejects a schema, or an empty text if it does not."""
+    if cause := unsafe_number(schema):
+        return cause
     grammar = {"json_schema": schema | {"x-guidance": {"lenient": not strict}}}
     source = json.dumps({"grammars": [grammar]})
     validate = _validate_cached if len(source) <= CACHED_CHARS_MAX else validate_grammar
@@ -207,9 +210,11 @@ def _problems(root: Schema, strict: bool) -> Iterator[tuple[str, str]]:
             yield path, cause
 
 
-def _without_unsupported_patterns(schema: Schema, _path: str) -> Schema:
+def _without_unsupported(schema: Schema, _path: str) -> Schema:
     if "pattern" in schema and problem({"type": "string", "pattern": schema["pattern"]}):
         del schema["pattern"]
+    if is_costly_divisor(schema.get("multipleOf")):
+        del schema["multipleOf"]
     keys = schema.get("patternProperties")
     if isinstance(keys, dict) and problem({"patternProperties": dict.fromkeys(keys, True)}):
         schema["additionalProperties"] = {"anyOf": [*schema.pop("patternProperties").values()]}
