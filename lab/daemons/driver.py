@@ -43,7 +43,6 @@ kernels, _cpu_share = measure(depends_on)
 write_cached(Path(sys.argv[1]), depends_on, kernels.to_json())
 """
 ORGANISE_S_MAX = 120.0
-QUIET_S, QUIET_S_MAX = 5.0, 240.0
 DRAIN_S_MAX = 240.0
 ANSWER_TOKENS = 160
 
@@ -221,6 +220,9 @@ def drain(devices: Sequence[Daemon], within_s: float = DRAIN_S_MAX) -> None:
     until(lambda: not work(), work, within_s=within_s, poll_s=0.5, clock=devices[0])
 
 
+wait_quiet = drain
+
+
 def pending_work(devices: Sequence[Daemon]) -> str:
     """Name some background work that is under way or due, or return "". A round that waits for
     the end of a grace period is not due yet."""
@@ -250,22 +252,6 @@ def _check_running(devices: Sequence[Daemon]) -> None:
     for device in devices:
         if device.process and not device.up:
             raise Failed(f"{device.name} has exited: see {device.folder}/log.txt")
-
-
-def wait_quiet(devices: Sequence[Device], quiet_s: float = QUIET_S) -> None:
-    """Until links are measured, and routes and loaded weights were stable for `quiet_s`."""
-    first = devices[0]
-    deadline_s, since_s, before = first.now() + QUIET_S_MAX, first.now(), None
-    while first.now() - since_s < quiet_s:
-        if first.now() > deadline_s:
-            raise Failed(f"the swarm does not come to rest: {before}")
-        nodes = [(device.status() or {}).get("node", {}) for device in devices]
-        alive = [m for m in nodes[0].get("members", ()) if m["status"] == "alive"]
-        probed = len(alive) == 1 or all(member["probed"] for member in alive)
-        now = [node.get("routes") for node in nodes], [member["serving"] for member in alive]
-        if not probed or now != before or not settled([*devices], len(devices)):
-            since_s, before = first.now(), now
-        first.sleep(0.5)  # a status request is real work for a device with a third of a core
 
 
 def lots_served(device: Device) -> int:
