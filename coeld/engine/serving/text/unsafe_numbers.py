@@ -7,9 +7,9 @@ UPPER_BOUNDS: Final = frozenset(("const", "enum", "maximum", "exclusiveMaximum")
 LOWEST: Final = -(1 << 63) + 1024
 """A lower number rounds to the smallest 64-bit integer, which llguidance negates until its stack
 overflows."""
-DIVISOR_COST_MAX: Final = 10**10
-"""llguidance explores the remainders of `multipleOf`. That takes 0.5 s for 100,003, and more than
-8 s for 999,983."""
+DIVISOR_COST_MAX: Final = 2 * 10**12
+"""llguidance explores the remainders of `multipleOf`. Near this limit that takes hundreds of MB,
+which is all that a board can spare."""
 
 
 def unsafe_number(value: Any, is_bound: bool = False) -> str:
