@@ -86,7 +86,7 @@ def test_an_answer_outlasts_unrelated_deaths_in_its_passes(count: int, layers: i
         members = await swarm.roles()
         answer = members[-1].ask(30)
         for tokens, victim in (5, members[0]), (7, members[-1]), (9, members[count // 2]):
-            while len(answer.times_s) < tokens:  # noqa: ASYNC110
+            while len(answer.times_s) < tokens and not answer.error:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             victim.faults.dies = True
             await asyncio.sleep(0.2)

@@ -285,6 +285,7 @@ class EngineClient:
         error = EngineGone(text)
         error.nodes = None if _is_stopping() else (self.health.me,)
         for slot in self.slots:
+            slot.is_stopped = _is_stopping()  # a starting engine takes a while to end
             slot.engine_gone(error)
         self.embeddings.engine_gone(error)
         self._watchdog = Watchdog(self.health)
