@@ -1,4 +1,4 @@
-"""Says what to do about an unreachable device, from its entry in `network.paths`. No I/O."""
+"""Words advice, mostly about an unreachable device in `network.paths`. No I/O."""
 
 from typing import Final
 
@@ -19,6 +19,13 @@ ONE_WAY: Final = (
     "Let this device's firewall pass network.mqtt_port (1884/tcp). If it is in a container or "
     "behind a router, publish that port and name the outside address in network.announce."
 )
+OPENERS: Final = "a", "cannot", "installing", "no", "the", "this"
+
+
+def as_sentence(message: str) -> str:
+    """Give an error message the form of a sentence, without changing a name that begins it."""
+    first, space, rest = message.rstrip(".").partition(" ")
+    return f"{first.capitalize() if first in OPENERS else first}{space}{rest}."
 
 
 def tried(path: PathStatus) -> str:

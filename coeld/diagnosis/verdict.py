@@ -12,7 +12,8 @@ from typing import Final
 
 from msgspec import structs
 
-from coeld.diagnosis.advice import BROKEN_MODEL, ONE_WAY, REJOIN, has_other_key
+from coeld.diagnosis.advice import BROKEN_MODEL, ONE_WAY, REJOIN, as_sentence, has_other_key
+from coeld.diagnosis.brokers import unshared_broker_advice, without_broker
 from coeld.wire.status import DaemonStatus, State, Verdict
 from coeld.wire.status_faults import device_faults
 from coeld.wire.status_host import DamageStatus
@@ -35,7 +36,6 @@ SEARCH_S: Final = 10.0
 """For this long after its start, a device looks for the members before it calls them away."""
 NAMED_MAX: Final = 3
 """One sentence names at most this many devices."""
-OPENERS: Final = "a", "cannot", "installing", "no", "the", "this"
 UPDATE_HERE: Final = "Update coeld here."
 FIRST_MODEL: Final = "granite-3.1-1b-a400m"
 
@@ -145,7 +145,7 @@ def _ready(status: DaemonStatus) -> Verdict:
 def _impairments(status: DaemonStatus, now: float) -> Iterator[Verdict]:
     """Yield the reasons why a swarm that answers works with less than it had."""
     if error := status.agent.store_trouble:
-        yield Verdict("degraded", "The model store cannot be read.", _sentence(error))
+        yield Verdict("degraded", "The model store cannot be read.", as_sentence(error))
     yield from _storage_faults(status)
     for fault, devices in device_faults(status):
         yield Verdict("degraded", fault.template.format(_names(devices)), fault.advice)
@@ -158,7 +158,7 @@ def _impairments(status: DaemonStatus, now: float) -> Iterator[Verdict]:
     for link in status.bus.links:
         if link.external and not link.up and link.trouble:
             summary = f"The MQTT broker {link.host}:{link.port} cannot be used."
-            yield Verdict("degraded", summary, _sentence(link.trouble))
+            yield Verdict("degraded", summary, as_sentence(link.trouble))
     if full := [one for one in present(status) if one.disk_full]:
         yield _full_disk(status, full)
     if error := status.engine.load_trouble:
@@ -168,7 +168,7 @@ def _impairments(status: DaemonStatus, now: float) -> Iterator[Verdict]:
         yield Verdict("degraded", summary, "If this lasts, run `coeld doctor` there.")
     if at_risk := status.node.table_at_risk:
         summary = f"The disks are too small for a second copy of {_model(status)}'s n-gram table."
-        yield Verdict("degraded", summary, _sentence(at_risk))
+        yield Verdict("degraded", summary, as_sentence(at_risk))
     if status.node.routes.requantized:
         summary = f"Memory is short, so parts of {_model(status)} run in 4 bits: answers are worse."
         yield Verdict("degraded", summary, _more_memory(status), "coeld invite")
@@ -219,13 +219,18 @@ def _missing_members(status: DaemonStatus, now: float, state: State) -> Verdict 
             "coeld leave && coeld join CODE",
         )
     if network.token_trouble == SEARCHING:
-        return Verdict("starting", _sentence(SEARCHING))
+        return Verdict("starting", as_sentence(SEARCHING))
     if error := network.token_trouble:
-        return Verdict(state, "This device has not joined with its token.", _sentence(error))
+        return Verdict(state, "This device has not joined with its token.", as_sentence(error))
     if split := _version_split(status, state):
         return split
     if not missing:
         return _locked_out(status, state) or _never_met(status, state)
+    return without_broker(status, state) or _away(status, now, state)
+
+
+def _away(status: DaemonStatus, now: float, state: State) -> Verdict:
+    network, missing = status.network, away(status)
     other_key = {path.node for path in network.paths if has_other_key(path)}
     if rekeyed := [one for one in missing if one.node in other_key]:
         summary = f"The swarm's key on {_names(rekeyed)} differs from this device's."
@@ -239,6 +244,8 @@ def _missing_members(status: DaemonStatus, now: float, state: State) -> Verdict 
     summary = f"{_absence(missing, now)}{consequence}."
     them, they, verb = ("it", "it", "is") if len(missing) == 1 else ("them", "they", "are")
     advice = f"Check that {_names(missing)} {verb} on, and that coeld runs there"
+    if hint := unshared_broker_advice(status, missing):
+        advice += f". If so, {hint}"
     if state == "unavailable" or not network.encrypted:  # a removal would mend nothing
         return Verdict(state, summary, f"{advice}.")
     advice += f". Only if {they} {verb} gone for good, remove {them} from the swarm:"
@@ -278,7 +285,7 @@ def _version_split(status: DaemonStatus, state: State) -> Verdict | None:
         return split
     names = {one.node: one for one in status.network.members if one.name}
     if ignored := [names.get(m.node, m) for m in present(status) if m.node in status.bus.ignored]:
-        advice = f"{_sentence(status.bus.ignored[ignored[0].node])} Check agent.toml there."
+        advice = f"{as_sentence(status.bus.ignored[ignored[0].node])} Check agent.toml there."
         return Verdict(state, f"This device ignores {_names(ignored)}.", advice)
     # Devices that still gossip may differ in their engines' protocol or numerics.
     avoided = status.engine.avoided
@@ -344,7 +351,7 @@ def _bad_paths(status: DaemonStatus) -> Iterator[Verdict]:
 def _own_failure(status: DaemonStatus) -> Verdict | None:
     """Return a cause on this device that no other device can mend."""
     if error := status.agent.store_trouble:
-        return Verdict("unavailable", "The model store cannot be read.", _sentence(error))
+        return Verdict("unavailable", "The model store cannot be read.", as_sentence(error))
     for damage in status.storage.damaged:
         if damage.model == _model(status) and damage.path.endswith(".json"):
             return _damaged_file("unavailable", damage)
@@ -353,7 +360,7 @@ def _own_failure(status: DaemonStatus) -> Verdict | None:
         error = status.engine.trouble
         if DAMAGED in error:
             return Verdict("unavailable", summary, *_repair(status, error))
-        return Verdict("unavailable", summary, _sentence(error))
+        return Verdict("unavailable", summary, as_sentence(error))
     return None
 
 
@@ -373,12 +380,12 @@ def _obstacle(status: DaemonStatus) -> Verdict | None:
             "coeld invite",
         )
     if lost := status.node.lost_weights:
-        return Verdict("unavailable", f"Some weights of {model} are lost.", _sentence(lost))
+        return Verdict("unavailable", f"Some weights of {model} are lost.", as_sentence(lost))
     if error := status.engine.load_trouble or status.weights.error:
         return _load_failure(status, "unavailable", error)
     if status.installs:
         summary = f"Installing {status.installs[0].name} has failed."
-        return Verdict("unavailable", summary, _sentence(status.engine.trouble))
+        return Verdict("unavailable", summary, as_sentence(status.engine.trouble))
     if status.node.model or any(one.default and one.devices for one in status.models):
         return None
     name = status.agent.default_model
@@ -426,7 +433,7 @@ def _load_failure(status: DaemonStatus, state: State, error: str) -> Verdict:
     summary = "Some weights cannot be loaded on this device."
     if DAMAGED in error:
         return Verdict(state, summary, *_repair(status, error))
-    return Verdict(state, summary, f"{_sentence(error)} Check all files:", "coeld doctor --fix")
+    return Verdict(state, summary, f"{as_sentence(error)} Check all files:", "coeld doctor --fix")
 
 
 def _repair(status: DaemonStatus, error: str) -> tuple[str, str]:
@@ -456,7 +463,7 @@ def _starting(status: DaemonStatus, now: float) -> Verdict:
     if not status.agent.store_listed and not status.node.model:
         return Verdict("starting", "This device is reading its model store.")
     if status.engine.restarts and status.engine.trouble:
-        return Verdict("starting", _sentence(status.engine.trouble))
+        return Verdict("starting", as_sentence(status.engine.trouble))
     progress = routes.covered / routes.total if routes.epoch else None
     if (missing := away(status)) and status.agent.uptime_s >= SEARCH_S:
         summary = f"{_absence(missing, now)}, and the rest of the swarm is taking over."
@@ -478,9 +485,3 @@ def _names(devices: Sequence[Named]) -> str:
     if len(names) > NAMED_MAX:
         names[NAMED_MAX - 1 :] = [f"{len(names) - NAMED_MAX + 1} more"]
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
-
-
-def _sentence(message: str) -> str:
-    """Give an error message the form of a sentence, without changing a name that begins it."""
-    first, space, rest = message.rstrip(".").partition(" ")
-    return f"{first.capitalize() if first in OPENERS else first}{space}{rest}."

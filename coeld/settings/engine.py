@@ -23,8 +23,8 @@ class EngineSettings(Struct, frozen=True):
     devices together have memory for, up to 131072. No value raises the model's own limit. The
     key-value cache of a request grows with its tokens; a lower limit keeps memory free."""
     requests_max: Annotated[int, Meta(ge=1, le=64)] = 4
-    """Requests in one batch; up to 64 more wait, in order. Raise it for many users: a batch is
-    faster than its requests one by one. Fewer run while memory is short."""
+    """Requests in one batch; others wait, and their clients take turns. Raise it for many users: a
+    batch is faster than its requests one by one. Fewer run while memory is short."""
     kv_cache_bits: KvBits = "auto"
     """Precision of the KV cache of requests to this device, on all devices that compute them. 8
     nearly halves its memory and computes attention in integers, which is faster for long

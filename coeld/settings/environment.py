@@ -205,7 +205,7 @@ def _value(name: str, text: str, wanted: Any) -> Any:
         if text.startswith("[") and not is_ipv6:
             return _array(name, text)
         return ",".join(map(_without_quotes, re.split("[,\n]", text)))
-    if wanted is bool:
+    if wanted in (bool, bool | None):
         return BOOLEANS.get(text.lower(), text)
     if not accepts(wanted, text) and re.fullmatch(r"[-+.\w]{1,30}", text):
         for number in (int, float):

@@ -2,6 +2,7 @@
 
 import ipaddress
 import re
+from contextlib import suppress
 from typing import Annotated, Final, Literal, NamedTuple
 from urllib.parse import unquote
 
@@ -15,6 +16,7 @@ DEVICE_PORT: Final = 1884
 HOST_NAME: Final = re.compile(r"(?![\d.]+\Z)(?=.{1,253}\Z)([\w-]{1,63}\.)*[\w-]{1,63}\.?")
 GOSSIPED_HOST: Final = re.compile(r"[A-Za-z0-9._:%-]{0,253}")
 """Other devices ignore a device that tells them any other address."""
+ENCODE_PASSWORD: Final = "In a password, write %2C for a comma and %25 for a percent sign."
 
 
 class NetworkSettings(Struct, frozen=True):
@@ -62,14 +64,14 @@ class SwarmSettings(Struct, frozen=True):
     """"mdns" = announce this device and find others on the local network. "off" = use only the
     neighbours named here; only `coeld invite`, and `coeld join CODE` without --at, still use mDNS,
     and say so."""
-    brokers: tuple[Text, ...] = ()
+    brokers: tuple[Secret, ...] = ()
     """Use these MQTT brokers, as "mqtt://host:port" or "mqtts://user:password@host:port". With
     several, each that is up is used, so that no device waits for a broker that is gone."""
     brokers_ca: Text = ""
     """File with the CA certificates of mqtts:// brokers. "" = the system's."""
-    brokers_only: bool = True
-    """true = brokers replace the embedded one. false = both at once: devices also find each other
-    on the local network when the brokers are gone, at the price of more messages."""
+    brokers_only: bool | None = None
+    """true = brokers replace the embedded one, which saves messages, but the swarm splits while
+    they are off. false = both at once. Unset = false in a swarm with a key, otherwise true."""
     home_assistant: bool = True
     """true = publish this device's state for Home Assistant on swarm.brokers. These messages are
     not encrypted, and name devices and models. false = publish none, and delete this device's
@@ -91,8 +93,9 @@ class SwarmSettings(Struct, frozen=True):
 
     @property
     def embedded(self) -> bool:
-        """Returns whether this device runs a broker of its own."""
-        return not (self.brokers and self.brokers_only)
+        """Returns whether this device runs a broker of its own. A swarm's key changes what an unset
+        `brokers_only` means (coeld.agent.joining.encrypted)."""
+        return not self.brokers or self.brokers_only is False
 
 
 def is_loopback(host: str) -> bool:
@@ -144,18 +147,19 @@ class Broker(NamedTuple):
 
 def broker_at(url: str) -> Broker:
     """Parses "mqtt[s]://[user[:password]@]host[:port]", with user and password percent-encoded. The
-    default port is 1883 or 8883. Raises ConfigError, which never repeats a password."""
+    default port is 1883 or 8883. Raises ConfigError, which does not repeat the URL: after a list
+    was split at a comma, any part of it may be a password's."""
     scheme, _, rest = url.partition("://")
     login, at, address = rest.rpartition("@")
     user, _, password = (unquote(word) for word in login.partition(":"))
-    if scheme not in ("mqtt", "mqtts") or not address or "/" in address or (at and not user):
-        shown = url.replace(login, "…") if login else url
-        raise ConfigError(
-            f'swarm.brokers = {shown!r}: must look like "mqtt://host:port" or '
-            '"mqtts://user:password@host:port" (percent-encode / and @ in a password).'
-        )
-    host, port = split_address("swarm.brokers", address, 8883 if scheme == "mqtts" else 1883)
-    return Broker(host, port, scheme == "mqtts", user, password)
+    if scheme in ("mqtt", "mqtts") and "/" not in address and (user or not at):
+        with suppress(ConfigError):
+            host, port = split_address("", address, 8883 if scheme == "mqtts" else 1883)
+            return Broker(host, port, scheme == "mqtts", user, password)
+    raise ConfigError(
+        'swarm.brokers: each must look like "mqtt://host:port" or '
+        f'"mqtts://user:password@host:port", with a port between 1 and 65535. {ENCODE_PASSWORD}'
+    )
 
 
 def check(network: NetworkSettings, swarm: SwarmSettings, api_port: int) -> None:

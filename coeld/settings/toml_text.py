@@ -145,11 +145,21 @@ def _problems(table: Any, kind: Any, prefix: str, nested: list[str]) -> Iterator
             for index, each in enumerate(value):
                 yield from _problems(each, _item(wanted), f"{key}[{index}].", nested)
         elif wanted and (error := _error(value, wanted)):
-            shown = "…" if wanted == Secret else without_password(repr(value))[:200]
-            yield key, f"{key} = {shown}: must be {_describe(wanted, key) or f'valid ({error})'}."
+            is_secret = Secret in (wanted, _item(wanted))
+            shown = "…" if is_secret else without_password(repr(value))[:200]
+            rule = _describe(wanted, key) or f"valid ({error})"
+            advice = " Remove the quotes." if _is_valid_unquoted(value, wanted) else ""
+            yield key, f"{key} = {shown}: must be {rule}.{advice}"
     for field in structs.fields(kind):
         if field.required and field.name not in table:
             yield prefix[:-1], f"the key {prefix}{field.name} is missing."
+
+
+def _is_valid_unquoted(value: Any, kind: Any) -> bool:
+    if isinstance(value, str) and re.fullmatch(r"[-+.\w]{1,30}", value):
+        with suppress(ValueError):
+            return accepts(kind, tomllib.loads(f"value = {value}")["value"])
+    return False
 
 
 def _dotted_key(name: str, value: Any, nested: list[str]) -> str:

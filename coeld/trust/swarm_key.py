@@ -44,8 +44,9 @@ class SwarmKey(Struct, frozen=True):
     neighbours: Annotated[tuple[Text, ...], Meta(max_length=NEIGHBOURS_MAX)] = ()
     """Lists devices to start from where mDNS does not reach, as "host:port"."""
     brokers: Annotated[tuple[Text, ...], Meta(max_length=NEIGHBOURS_MAX)] = ()
-    """These and `brokers_only` apply to a device that configures none (coeld.settings.network)."""
+    """These apply to a device that configures none (coeld.settings.network)."""
     brokers_only: bool = True
+    """If it is false, such a device keeps its embedded broker whatever its own settings say."""
     version: int = VERSION
     tokens: Annotated[tuple[TokenRecord, ...], Meta(max_length=TOKENS_MAX)] = ()
     founded_by: Text = ""

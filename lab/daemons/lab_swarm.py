@@ -144,7 +144,11 @@ def swarm_in_lab(
         if mosquitto:
             start_mosquitto(lab, folder)
             brokers = [f"mqtt://{lab.addresses[BROKER]}:{MQTT_PORT}"]
-            sections["swarm"] = {"brokers": brokers, **sections.get("swarm", {})}
+            sections["swarm"] = {
+                "brokers": brokers,
+                "brokers_only": True,
+                **sections.get("swarm", {}),
+            }
         for device, budget_mb in zip(devices, budgets_mb, strict=True):
             device.configure_in(lab, budget_mb, **sections)
         for device in devices:

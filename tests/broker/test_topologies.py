@@ -197,13 +197,16 @@ def test_a_guarded_broker_wants_tls_and_a_password(tmp_path: Path, certificates:
             Station(3, brokers=(right,), embedded=False),  # trusts only the system's
             Station(4, brokers=(right._replace(password="guess"),), brokers_ca=ca, embedded=False),
             Station(5, brokers=(Broker("127.0.0.1", guarded.port),), embedded=False),
+            Station(7, brokers=(right._replace(host="localhost"),), brokers_ca=ca, embedded=False),
         ]
         async with contextlib.AsyncExitStack() as stack:
             for station in (*strangers, *good):
                 await stack.enter_async_context(station.on_air())
             await linked(*good)
             ups = [x.up for one in strangers for x in one.bus.status().links]
-            assert ups == [False] * 3
+            assert ups == [False] * 4
+            await until_async(lambda: "brokers_ca" in strangers[0].bus.status().links[0].trouble)
+            await until_async(lambda: "DNS:NAME" in strangers[3].bus.status().links[0].trouble)
         with pytest.raises(StartError, match="brokers_ca"):
             await Station(6, brokers=(right,), brokers_ca=str(tmp_path)).bus.start()
 

@@ -1,9 +1,24 @@
 """Explains why a broker cannot be used, and what to do about it."""
 
+from typing import Final
+
 import aiomqtt
 from aiomqtt.exceptions import MqttConnectError
 
 from coeld.diagnosis.advice import REJOIN
+from coeld.settings.network import ENCODE_PASSWORD
+
+CERTIFICATE_FAULTS: Final = {
+    "IP address mismatch": "An IP address counts only in subjectAltName, not as the CN. Issue a "
+    "certificate with subjectAltName=IP:ADDRESS, or use a host name that it has in swarm.brokers.",
+    "Hostname mismatch": "Use a host name that it has in swarm.brokers, or issue a certificate "
+    "with subjectAltName=DNS:NAME.",
+    "has expired": "Renew it or its authority's, or correct this device's clock.",
+    "not yet valid": "Correct this device's clock.",
+    "too weak": "Issue certificates with SHA-256, and keys of at least 2048 bits.",
+}
+"""Maps phrases of OpenSSL's errors to advice."""
+UNKNOWN_AUTHORITY: Final = "Name the file of its certificate authority in swarm.brokers_ca."
 
 
 def forbidden(base: str) -> str:
@@ -19,13 +34,11 @@ def explain_external(exc: aiomqtt.MqttError) -> str:
     if isinstance(exc, MqttConnectError):
         return (
             f"It refuses this device ({exc}). Check user and password in swarm.brokers: "
-            "mqtt://USER:PASSWORD@HOST:PORT"
+            f"mqtt://USER:PASSWORD@HOST:PORT. {ENCODE_PASSWORD}"
         )
     if _is_distrusted(exc):
-        return (
-            f"Its certificate is not trusted ({exc}). Name the file of its certificate authority "
-            "in swarm.brokers_ca."
-        )
+        advice = (text for fault, text in CERTIFICATE_FAULTS.items() if fault in str(exc))
+        return f"Its certificate is not trusted ({exc}). {next(advice, UNKNOWN_AUTHORITY)}"
     return (
         f"No broker answers there ({exc}). Start it, or check address, port and mqtt:// or "
         "mqtts:// in swarm.brokers."

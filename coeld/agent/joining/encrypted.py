@@ -239,10 +239,12 @@ class EncryptedEndpoint(Endpoint):
 
 
 def _with_key_settings(swarm: SwarmSettings, key: SwarmKey) -> SwarmSettings:
-    """Combine the configured settings with those that came with the invitation."""
-    found = structs.replace(
-        swarm, name=key.name, neighbours=tuple(dict.fromkeys((*swarm.neighbours, *key.neighbours)))
+    """Combine the configured settings with those that came with the invitation. Only this device's
+    own `brokers_only` turns its embedded broker off; an inviter can only keep it on."""
+    return structs.replace(
+        swarm,
+        name=key.name,
+        neighbours=tuple(dict.fromkeys((*swarm.neighbours, *key.neighbours))),
+        brokers=swarm.brokers or key.brokers,
+        brokers_only=bool(swarm.brokers_only and (swarm.brokers or key.brokers_only)),
     )
-    if swarm.brokers:
-        return found
-    return structs.replace(found, brokers=key.brokers, brokers_only=key.brokers_only)

@@ -140,7 +140,7 @@ class SwarmState:
         key = key.with_neighbours(others)
         if brokers := self.config.swarm.brokers:
             return structs.replace(
-                key, brokers=brokers, brokers_only=self.config.swarm.brokers_only
+                key, brokers=brokers, brokers_only=self.config.swarm.brokers_only is not False
             )
         return key
 

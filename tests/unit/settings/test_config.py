@@ -217,3 +217,20 @@ def test_of_a_long_text_only_the_beginning_is_read_and_no_character_is_halved(
     (tmp_path / "t").write_bytes("aü".encode("cp1252"))
     with pytest.raises(ConfigError, match="line 1 is not UTF-8"):
         read_text(tmp_path / "t")
+
+
+@pytest.mark.parametrize("password", ["Maple,7", "4711,Maple,x", "Maple/a,b", "a@Maple:x,b"])
+def test_no_part_of_a_password_with_a_comma_is_shown(password: str) -> None:
+    with pytest.raises(ConfigError, match=r"^COELD_SWARM_BROKERS: .*%2C") as error:
+        load(EXAMPLE, {"COELD_SWARM_BROKERS": f"mqtt://pi:{password}@host"})
+    assert "Maple" not in str(error.value)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_advised"),
+    [('budget_mb = "6000"', True), ('narrow = "false"', True), ('budget_mb = "-1"', False)],
+)
+def test_quotes_are_blamed_if_the_value_is_right_without_them(line: str, is_advised: bool) -> None:
+    with pytest.raises(ConfigError) as error:
+        parse(f"[memory]\n{line}")
+    assert ("Remove the quotes." in str(error.value)) == is_advised
