@@ -48,7 +48,7 @@ from coeld.host.disk_threads import (
 from coeld.host.heap import use_one_heap
 from coeld.host.logs import configure_logging
 from coeld.host.notify import notify
-from coeld.host.places import Places, places
+from coeld.host.places import Places, places, socket_recorded
 from coeld.importing.sources.catalogue import catalogue
 from coeld.settings.config import Config
 from coeld.store.store import Store
@@ -227,6 +227,7 @@ def _listening(device: LocalDevice) -> Iterator[list[socket.socket]]:
             until_stopped.callback(device.where.socket.unlink, missing_ok=True)
         if port := device.config.api.tcp_port:
             sockets += api_sockets.open_tcp_sockets(port, device.config.api.listen)
+        until_stopped.enter_context(socket_recorded(device.where))
         yield sockets
 
 

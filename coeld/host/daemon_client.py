@@ -184,6 +184,8 @@ def _connection_error_text(path: Path, exc: Exception) -> str:
 def _error(body: bytes) -> CoeldError:
     try:
         error = json.loads(body)["error"]
+        if isinstance(error, str):  # Ollama's format
+            error = {"message": error}
         name = str(error.get("code")).title().replace("_", "")
         text = str(error["message"])
         if "does not serve this route" in text:
@@ -192,5 +194,5 @@ def _error(body: bytes) -> CoeldError:
             if kind.__name__ == name:
                 return kind(text)
         return BadRequest(text, error.get("param"), error.get("code"))
-    except (ValueError, KeyError, TypeError):
+    except (ValueError, KeyError, TypeError, AttributeError):
         return CoeldError(f"the daemon answered {body[:200]!r}.")

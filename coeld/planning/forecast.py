@@ -405,7 +405,8 @@ def loss_model(plan: Forecast) -> LossModel | None:
     rows = zip(plan.machines, plan.memories, plan.held, strict=True)
     holders = {node_of(at): Holder(*row) for at, row in enumerate(rows)}
     fleet = _fleet(plan.demand, plan.machines, plan.usage)
-    return LossModel(fleet, layout, holders, asker) if all(layout.standby) else None
+    percent = plan.usage.decode_time_percent
+    return LossModel(fleet, layout, holders, asker, percent) if all(layout.standby) else None
 
 
 def limit(found: Forecast) -> str:
@@ -437,7 +438,7 @@ def changes(found: Forecast) -> list[tuple[str, Forecast]]:
     if any(machine.links for machine in machines):
         wired = tuple(replace(machine, links=()) for machine in machines)
         tried.append(("gigabit Ethernet instead of the measured links", wired, usage))
-    if not usage.split and found.whole:
+    if not usage.split and found.whole and len(machines) > 1:
         split = replace(usage, split=True)
         tried.append(
             ("tensor parallelism (--split), which the daemon would not choose", machines, split)

@@ -64,6 +64,8 @@ class LossModel(NamedTuple):
     layout: Layout
     holders: Mapping[NodeId, Holder]
     asker: NodeId
+    decode_time_percent: int = 100
+    """A running swarm's answers took this part of their predicted time per token."""
 
     def worst(self, tokens: int) -> LossCost:
         """Return the longest pause, with the lowest speed. A device beside the asker must hold a
@@ -102,14 +104,15 @@ class LossModel(NamedTuple):
         # A replay is one batch, whose weights are counted already.
         replaying = survivors if speed and tokens - kept > uncopied else CostModel(fleet)
         before = CostModel(fleet, self.layout.offloading, tokens)
+        speed_before = 1e9 / sum(before.token(stages(self.layout.primary), self.asker))
         return LossCost(
             tokens,
             tokens - kept,
             round(replaying.prompt_ns(route, self.asker, tokens - kept, kept) / 1e9, 3),
             round(slowest[0], 3) if slowest else None,
             round(slowest[1], 3) if slowest else None,
-            round(1e9 / sum(before.token(stages(self.layout.primary), self.asker)), 3),
-            round(speed, 3),
+            round(speed_before * 100 / self.decode_time_percent, 3),
+            round(speed * 100 / self.decode_time_percent, 3),
         )
 
     def _room_bytes(self, node: NodeId, lots: LotSet, tokens: int) -> int | None:

@@ -1,6 +1,8 @@
 """Parses the command line, runs one subcommand, and turns errors into one line and a status.
 
-Exit status: 0 done, 1 an error that is explained on stderr, 2 a wrong command line, 130 Ctrl-C.
+Exit status: 0 done, 1 an error that is explained on stderr, 2 a wrong command line. After Ctrl-C
+the process ends by SIGINT, which a shell reports as 130, and which also ends the shell's script.
+
 Every subcommand is a file with `add_arguments` and `run`; one with subcommands of its own sets
 `run` for each. `run` returns the exit status, or None for 0, and rejects a command line with
 `arguments.wrong`. The file is imported when the command line names it, so the daemon stays small.
@@ -13,8 +15,9 @@ import io
 import os
 import re
 import sys
+from difflib import get_close_matches
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from coeld import __version__
 from coeld.errors import CoeldError
@@ -59,16 +62,22 @@ GROUPS: Final = {
 COMMANDS: Final = {name: purpose for group in GROUPS.values() for name, purpose in group.items()}
 """Maps each subcommand to its help line. Its file is commands/NAME.py."""
 
-OLLAMA_COMMANDS: Final = {
-    "pull": "model add",
-    "list": "model list",
-    "ls": "model list",
-    "rm": "model rm",
-    "cp": "model cp",
-    "ps": "status",
-    "serve": "up",
+FOREIGN_COMMANDS: Final = {
+    "pull": "coeld model add",
+    "list": "coeld model list",
+    "ls": "coeld model list",
+    "show": "coeld model list",
+    "rm": "coeld model rm",
+    "cp": "coeld model cp",
+    "ps": "coeld status",
+    "serve": "coeld up",
+    "start": "coeld up",
+    "version": "coeld --version",
+    "stop": "sudo systemctl stop coeld.socket coeld",
+    "restart": "sudo systemctl restart coeld",
+    "logs": "journalctl -u coeld",
 }
-"""Maps Ollama's commands to those that are suggested in their place."""
+"""Maps the commands of Ollama and Docker to those that are suggested in their place."""
 SUBCOMMAND: Final = "(?:COMMAND|ACTION|WHAT)"
 """Matches the names that usage lines give to a subcommand."""
 UNWRITABLE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -78,22 +87,34 @@ UNWRITABLE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 class CommandParser(argparse.ArgumentParser):
     """Shows the help if a command is missing, and suggests the nearest one for a mistyped one."""
 
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.set_defaults(wrong=self.error)  # the innermost subcommand's default wins
+
     def error(self, message: str) -> NoReturn:
         if re.search(f"required: {SUBCOMMAND}$", message):
             self.exit(2, self.format_help())
         if found := re.match(
             f"argument {SUBCOMMAND}: invalid choice: '(.*?)'.*choose from (.*)", message
         ):
-            from difflib import get_close_matches
-
-            nearest = get_close_matches(found[1].lower(), re.findall(r"[\w-]+", found[2]), n=1)
-            if self.prog == "coeld" and found[1] in OLLAMA_COMMANDS:
-                nearest = [OLLAMA_COMMANDS[found[1]]]
+            similar = get_close_matches(found[1].lower(), re.findall(r"[\w-]+", found[2]), n=1)
+            meant = f"{self.prog} {similar[0]}" if similar else ""
+            if self.prog == "coeld":
+                meant = FOREIGN_COMMANDS.get(found[1], meant)
             advice = f"`{self.prog} --help` lists the commands."
-            if nearest:
-                advice = f"Did you mean `{self.prog} {nearest[0]}`?"
+            if meant:
+                advice = f"Did you mean `{meant}`?"
             self.exit(2, f"{self.prog}: there is no command '{found[1]}'. {advice}\n")
+        if found := re.match("unrecognized arguments: ([^ =]+)", message):
+            message += self._option_hint(found[1])
         super().error(message)
+
+    def _option_hint(self, word: str) -> str:
+        options = re.findall(r"--([\w-]+)", self.format_usage())
+        if similar := get_close_matches(word.lstrip("-"), options, n=1, cutoff=0.7):
+            return f". Did you mean --{similar[0]}?"
+        is_model = "model" in options and not word.startswith("-")
+        return f". Did you mean --model {word}?" if is_model else ""
 
 
 def parser_for(words: list[str]) -> argparse.ArgumentParser:
@@ -114,7 +135,7 @@ def parser_for(words: list[str]) -> argparse.ArgumentParser:
         command = commands.add_parser(name, description=purpose)
         if name == named:
             module = importlib.import_module(f"coeld.ui.commands.{name}")
-            command.set_defaults(run=getattr(module, "run", None), wrong=command.error)
+            command.set_defaults(run=getattr(module, "run", None))
             module.add_arguments(command)
     return parser
 
@@ -128,12 +149,11 @@ def _command_list() -> str:
 
 
 def main(words: list[str] | None = None) -> int:
-    """Run the command line; returns the exit status."""
+    """Run these words, or the process's own command line; returns the exit status."""
     _prepare_streams()
     environment.strip_quotes(os.environ)
-    words = sys.argv[1:] if words is None else words
     try:
-        arguments = _parse(words)
+        arguments = _parse(sys.argv[1:] if words is None else words)
         for warning in environment_warnings(os.environ):
             print(f"coeld: {warning}", file=sys.stderr)
         status: int = arguments.run(arguments) or 0
@@ -143,7 +163,10 @@ def main(words: list[str] | None = None) -> int:
         return 1
     except KeyboardInterrupt:
         print(file=sys.stderr)
-        return 130
+        if words is not None:
+            return 130
+        sys.excepthook = lambda *_: None
+        raise  # Python cleans up, and then ends by SIGINT
     except UnicodeEncodeError as exc:
         print(f"coeld: {_unencodable(exc)}", file=sys.stderr)
         return 1
@@ -156,13 +179,12 @@ def _parse(words: list[str]) -> argparse.Namespace:
     """Options may stand anywhere in a question, as in `run MODEL --seed 1 QUESTION`."""
     if words[:1] == ["help"]:
         words = [*words[1:], "--help"]
-    parser = parser_for(words)
-    arguments, rest = parser.parse_known_args(words)
+    arguments, rest = parser_for(words).parse_known_args(words)
     if rest:
         options = any(word.startswith("-") and word != "-" and " " not in word for word in rest)
         if options or not isinstance(getattr(arguments, "text", None), list):
-            parser.error(f"unrecognized arguments: {' '.join(rest)}")
-        arguments.text += rest
+            arguments.wrong(f"unrecognized arguments: {' '.join(rest)}")
+        arguments.text = [*arguments.text, *rest]
     return arguments
 
 

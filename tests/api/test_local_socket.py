@@ -105,9 +105,10 @@ def test_sampling_reaches_the_engine(device: Device) -> None:
     ]
 
 
-def test_coeld_ask_takes_the_models_own_sampling_and_a_fixed_seed(device: Device) -> None:
+def test_coeld_ask_takes_the_models_own_sampling_and_a_fresh_seed(device: Device) -> None:
     order = json.loads(coeld(device, "ask", "echo").stdout)
-    assert (order["temperature"], order["top_k"], order["seed"]) == (None, None, 0)
+    assert (order["temperature"], order["top_k"]) == (None, None)
+    assert order["seed"] != 0
 
 
 def test_a_streamed_chat_is_what_openai_clients_expect(device: Device) -> None:
@@ -382,7 +383,7 @@ def test_ctrl_c_ends_coeld_ask_and_its_request(device: Device) -> None:
         assert process.stdout.read(4) == b"word"
         process.send_signal(signal.SIGINT)
         _, error = process.communicate(timeout=60)
-        assert (process.returncode, b"Traceback" in error) == (130, False)
+        assert (process.returncode, b"Traceback" in error) == (-signal.SIGINT, False)
     engine_requests(device, 0, before + 1)
 
 

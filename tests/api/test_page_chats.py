@@ -171,7 +171,7 @@ def test_settings_reach_the_model_and_a_failed_retry_keeps_the_answer(url: str, 
     assert page.text_content(".reply .text") == answer
     assert (
         page.text_content("#system-preview")
-        == "temperature 0 · kl_budget 0.03 · reasoning_budget_tokens 64"
+        == "temperature 0 · prompt pruning 0.03 · reasoning budget 64"
     )
 
     for question, kept_in in ("toolong", ".text"), ("fail", ".previous p"):

@@ -2,12 +2,15 @@
 
 import json
 import re
+import signal
 import stat
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
+from coeld.errors import CoeldError
 from coeld.ui.cli import main
 from coeld.ui.commands.ask import show
 from lab.daemons.agents import running, serving
@@ -135,11 +138,12 @@ def test_thinking_is_switched_by_option_and_in_a_chat(
 
 
 @pytest.mark.parametrize("answer", ["", "Yes"])
-def test_an_answer_that_was_cut_while_thinking_says_so(capsys, answer: str) -> None:
+def test_an_answer_that_was_cut_while_thinking_is_an_error(capsys, answer: str) -> None:
     steps = ({"reasoning_content": "Hm."}, None), ({"content": answer}, None), ({}, "length")
     chunks = [{"choices": [{"delta": delta, "finish_reason": reason}]} for delta, reason in steps]
-    show(iter(chunks), [], None)
-    assert ("--no-think" in capsys.readouterr().err) == (not answer)
+    with nullcontext() if answer else pytest.raises(CoeldError, match="--no-think"):
+        show(iter(chunks), [], None)
+    assert capsys.readouterr().out == f"{answer}\n"
 
 
 def test_an_answer_cannot_control_the_terminal(device: Device) -> None:
@@ -168,7 +172,7 @@ def test_gossip_shows_the_latest_records_and_then_follows(device: Device, capsys
     terminal.until("one  memory     offers 1 MB")
     terminal.until("one  heartbeat  number")
     terminal.interrupt()
-    assert terminal.ends() == 130
+    assert terminal.ends() == -signal.SIGINT
 
 
 def test_a_request_is_in_the_status_while_it_runs_and_then_in_the_log(device: Device) -> None:

@@ -51,7 +51,7 @@ def test_over_wifi_an_empty_device_serves_soon_after_joining(
         fetched_mb = new.lab.show()[f"{first.name} > {new.name}"]["bytes"] / 1e6
         settle([first, new])
         print(f"first expert after {first_s:.0f} s, all after {time.monotonic() - began_s:.0f} s")
-        assert new.coeld("ask", "--max-tokens", "4", "Hello?")
+        assert new.coeld("ask", "--seed", "0", "--max-tokens", "4", "Hello?")
     print(f"{fetched_mb:.0f} MB fetched until then, of {model_mb:.0f}; started in {start_s:.0f} s")
     assert fetched_mb < 1.2 * model_mb, "nothing is fetched twice"  # the link counts headers too
     assert first_s < 10 * start_s

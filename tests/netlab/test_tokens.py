@@ -30,7 +30,7 @@ def test_three_identical_devices_become_one_swarm_and_answer(
             device.wait(lambda status: len(status["node"]["members"]) == 3)
         print(f"one swarm after {time.monotonic() - began_s:.1f} s")
         settle(devices)
-        assert devices[2].coeld("ask", "--max-tokens", "4", "Hello?")
+        assert devices[2].coeld("ask", "--seed", "0", "--max-tokens", "4", "Hello?")
         for device in devices:
             assert device.wait()["node"]["incarnation"] == 2
             assert token[12:40] not in (device.folder / "log.txt").read_text()

@@ -16,7 +16,7 @@ let timer = 0;
 let changed = () => {};
 
 const size = (bytes) => (bytes >= 1e9 ? `${(bytes / 1e9).toFixed(1)} GB` : `${Math.ceil(bytes / 1e6)} MB`);
-const pace = (speed) => (speed ? `, about ${speed.toFixed(speed < 10 ? 1 : 0)} tokens a second` : "");
+const pace = (speed) => (speed ? `, about ${speed.toFixed(speed < 10 ? 1 : 0)} tokens a second predicted` : "");
 const names = () => catalogue?.installed.map(({ name }) => name).join();
 
 /** `listener` is called when a model was installed or removed. */

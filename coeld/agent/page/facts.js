@@ -112,6 +112,7 @@ export function facts(status, others = []) {
     layout: node.routes.next ? `preparing ${node.routes.next}` : node.routes.summary ?? "",
     requests: status.requests ?? [],
     running: engine.stats?.requests ?? 0,
+    tokensPerS: engine.token?.measured_us ? 1e6 / engine.token.measured_us : 0,
     tokenUs: engine.token?.measured_us || engine.stats?.token_us || engine.token?.predicted_us || 0,
   };
 }

@@ -6,6 +6,7 @@ const INPUTS = {
   system: byId("system-text"), temperature: byId("temperature"), kl_budget: byId("kl-budget"),
   reasoning: byId("reasoning"), reasoning_budget_tokens: byId("reasoning-budget"),
 };
+const LABELS = { temperature: "temperature", kl_budget: "prompt pruning", reasoning_budget_tokens: "reasoning budget" };
 const THINK = { on: true, off: false };
 let shown = null;
 
@@ -18,7 +19,7 @@ export function showSettings(chat) {
   if (chat !== shown) for (const [name, input] of Object.entries(INPUTS)) input.value = chat[name] ?? "";
   shown = chat;
   INPUTS.reasoning.hidden = !hasSwitch();
-  const numbers = ["temperature", "kl_budget", "reasoning_budget_tokens"].map((name) => chat[name] != null && `${name} ${chat[name]}`);
+  const numbers = Object.entries(LABELS).map(([name, label]) => chat[name] != null && `${label} ${chat[name]}`);
   byId("system-preview").textContent = [...numbers, chat.system].filter(Boolean).join(" · ");
 }
 

@@ -15,7 +15,6 @@ const mb = (bytes) => count(Math.round(bytes / 1e6));
 
 let busyHere = false;
 let timer = 0;
-let before = null;
 let failures = 0;
 let looking = false;
 
@@ -45,9 +44,9 @@ export async function look() {
   let swarm = null, starting = false;
   if (!document.hidden || busyHere || currentUrl() !== HOME) {
     try {
-      const status = await statusFromAny(statusPath(byId("model").value), showStale), tokensPerS = speed(status);
+      const status = await statusFromAny(statusPath(byId("model").value), showStale);
       swarm = facts(status, await otherModels(status));
-      show(swarm, tokensPerS);
+      show(swarm);
       showVerdict(status.verdict, status.advice);
       byId("origin-lost").hidden = currentUrl() === HOME;
       document.body.classList.toggle("no-model", !status.models.some(({ kind }) => kind === "chat"));
@@ -61,20 +60,13 @@ export async function look() {
   timer = setTimeout(look, busyHere || starting || failures || swarm?.running || swarm?.requests.length ? LOOK_MS.busy : LOOK_MS.quiet);
 }
 
-/** Tokens a second of all answers of this device, since the last look. */
-function speed(status) {
-  const now = { at: performance.now(), engine: `${status.node.me} ${status.engine.pid}`, tokens: status.engine.stats.asked?.tokens ?? 0 };
-  const then = before;
-  before = now;
-  return then?.engine === now.engine ? ((now.tokens - then.tokens) * 1000) / (now.at - then.at) : 0;
-}
-
-function show(swarm, tokensPerS) {
+function show(swarm) {
   const active = busyHere || swarm.running > 0;
   document.body.classList.remove("stale");
   draw(swarm);
   travel(active && swarm.groups.length > 0);
   const alive = swarm.devices.filter(({ here }) => here).length, all = swarm.devices.length;
+  const tokensPerS = swarm.requests.some(({ state }) => state === "decode") ? swarm.tokensPerS : 0;
   byId("speed").textContent = tokensPerS ? tokensPerS.toFixed(tokensPerS < 10 ? 1 : 0) : `${alive}`;
   byId("unit").textContent = tokensPerS ? "tokens a second" : alive < all ? `of ${all} devices` : all === 1 ? "device" : "devices";
   renew("summary", swarm.model, (text) => [text]);

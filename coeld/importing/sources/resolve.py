@@ -108,12 +108,19 @@ def _unknown(text: str) -> ModelError:
             f"cannot open {text}: no such file or folder, or no permission. Check the path; for a "
             "model on the hub write hf:ORG/NAME[:QUANT]."
         )
-    names = [entry.name for entry in catalogue()]
-    near = [name for name in names if text.lower() in name] or get_close_matches(
-        text.lower(), names
-    )
+    near = _similar_names(text)
+    hint = f"similar: {', '.join(near)}" if near else "`coeld model list` shows it"
     return UnknownModel(
-        f"no model {text!r} in the catalogue ({'similar' if near else 'it has'}: "
-        f"{', '.join(near or names)}). Other sources: hf:ORG/NAME[:QUANT], ./file.gguf, a folder, "
-        "or a model that Ollama has here."
+        f"no model {text!r} in the catalogue ({hint}). Other sources: hf:ORG/NAME[:QUANT], "
+        "./file.gguf, a folder, or a model that Ollama has here."
     )
+
+
+def _similar_names(text: str) -> list[str]:
+    """Compares without punctuation, and with only as much of each name as was typed."""
+    typed = re.sub(r"\W", "", text.lower())
+    names = {entry.name: re.sub(r"\W", "", entry.name) for entry in catalogue()}
+    starts = [plain[: len(typed) + 1] for plain in names.values()]
+    parts = [typed] if any(typed in plain for plain in names.values()) else []
+    parts = parts or get_close_matches(typed, starts, cutoff=0.7)
+    return [name for name, plain in names.items() if any(part in plain for part in parts)]

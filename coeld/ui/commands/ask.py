@@ -1,31 +1,27 @@
 """`coeld ask` sends one question, and streams its answer to the terminal."""
 
 import argparse
-import os
+import json
 import re
-import select
-import stat
 import sys
 from base64 import b64encode
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, TextIO
 
-from coeld.errors import BadRequest
-from coeld.settings.text_files import decoded
+from coeld.errors import BadRequest, CoeldError, ConfigError
+from coeld.settings.text_files import read_text
 from coeld.ui.client import add_socket_options, socket_of, stream_with_retries
 from coeld.ui.daemon_lease import leased
+from coeld.ui.question import read_question
 from coeld.ui.render.answer_stats import stats_lines
 from coeld.ui.render.columns import printable
 from coeld.ui.render.prefill import showing_prefill
 from coeld.ui.render.word_wrap import WordWrapper, terminal_columns
 
-SEED: Final = 0
-"""A fixed seed makes answers repeatable, unless --seed names another."""
 IMAGE_BYTES_MAX: Final = 35 << 20
 """An image of this size still fits the body of a request as base64."""
-SILENCE_S: Final = 2.0
-"""After this long without input, the user is notified that the command waits for it."""
+SCHEMA_BYTES_MAX: Final = 8 << 20
 CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """Matches the control characters other than tab and line feed."""
 
@@ -69,7 +65,15 @@ def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> N
         metavar="N",
         help="the most tokens to reason before the answer; -1 sets no limit",
     )
-    parser.add_argument("--seed", type=int, metavar="N", help="random seed, for repeatable answers")
+    parser.add_argument(
+        "--seed", type=int, metavar="N", help="for repeatable answers; default: a fresh one"
+    )
+    parser.add_argument(
+        "--format",
+        type=_response_format,
+        metavar="json|SCHEMA_FILE",
+        help="answer with a JSON object, or with JSON that matches the file's JSON Schema",
+    )
     parser.add_argument(
         "--kl-budget",
         type=float,
@@ -86,10 +90,26 @@ def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> N
     )
 
 
+def _response_format(text: str) -> dict[str, Any]:
+    if text.lower() == "json":
+        return {"type": "json_object"}
+    advice = "Write --format json, or name a file with a JSON Schema."
+    try:
+        schema = json.loads(read_text(Path(text), SCHEMA_BYTES_MAX))
+    except ConfigError as exc:
+        raise argparse.ArgumentTypeError(f"{exc} {advice}") from exc
+    except (ValueError, RecursionError) as exc:
+        raise argparse.ArgumentTypeError(f"{text} is not valid JSON: {exc}. {advice}") from exc
+    if not isinstance(schema, dict):
+        raise argparse.ArgumentTypeError(f"{text} holds no JSON object. {advice}")
+    return {"type": "json_schema", "json_schema": {"name": "answer", "schema": schema}}
+
+
 def sampling(arguments: argparse.Namespace) -> dict[str, Any]:
     names = ("model", "max_tokens", "temperature", "seed", "think")
     chosen = {name: getattr(arguments, name) for name in names}
     chosen["reasoning_budget_tokens"] = arguments.reasoning_budget
+    chosen["response_format"] = arguments.format
     if arguments.kl_budget is not None:
         chosen["x_coeld"] = {"kl_budget": arguments.kl_budget}
     return {name: value for name, value in chosen.items() if value is not None}
@@ -103,7 +123,7 @@ def run(arguments: argparse.Namespace) -> None:
     if arguments.raw and arguments.image:
         arguments.wrong("--image needs the chat template, which --raw leaves out")
     images = [*map(_image_part, arguments.image)]
-    text = read_question(arguments.text, arguments.raw)
+    text = read_question(arguments.text, arguments.raw) or ""
     if not text.strip():
         if not arguments.text:
             arguments.wrong("a question is required")
@@ -125,7 +145,7 @@ def _image_part(path: Path) -> dict[str, Any]:
 
 
 def ask(text: str, arguments: argparse.Namespace, images: Sequence[dict[str, Any]] = ()) -> None:
-    body: dict[str, Any] = {"seed": SEED} | sampling(arguments)
+    body = sampling(arguments)
     if arguments.raw:
         url = "/v1/completions"
         body["prompt"] = text
@@ -136,42 +156,7 @@ def ask(text: str, arguments: argparse.Namespace, images: Sequence[dict[str, Any
         body["messages"] = [*system, {"role": "user", "content": content}]
     socket = socket_of(arguments)
     chunks = stream_with_retries(socket, url, body, arguments.wait)
-    show(chunks, [], arguments.max_tokens, arguments.stats)
-
-
-def read_question(words: list[str], raw: bool = False) -> str:
-    """Joins the words with any piped text, which goes where "-" stands, or after them. Unless
-    `raw`, its line endings become LF, so that the answer does not depend on the editor."""
-    if "-" not in words and not _is_piped_in():
-        return " ".join(words)
-    piped = _standard_input()
-    if not raw:
-        piped = re.sub(r"\r\n?", "\n", piped)
-    if not piped.strip() and {*words} - {"-"}:
-        print("coeld: standard input is empty: only the question is sent", file=sys.stderr)
-    if "-" in words:
-        return " ".join(piped if word == "-" else word for word in words)
-    return "\n\n".join(text for text in (" ".join(words), piped) if text.strip())
-
-
-def _is_piped_in() -> bool:
-    """Returns whether standard input is a pipe or an unread file. A partly read file belongs to a
-    shell loop such as `while read`."""
-    try:
-        mode = os.fstat(sys.stdin.fileno()).st_mode
-        return stat.S_ISFIFO(mode) or (stat.S_ISREG(mode) and sys.stdin.buffer.tell() == 0)
-    except (OSError, ValueError):
-        return False
-
-
-def _standard_input() -> str:
-    """Raises BadRequest when it is no text."""
-    if not select.select([sys.stdin], [], [], SILENCE_S)[0]:
-        print("coeld: reading standard input to its end (to skip it: < /dev/null)", file=sys.stderr)
-    try:
-        return decoded(sys.stdin.buffer.read())
-    except ValueError as exc:
-        raise BadRequest(f"standard input cannot be read: {exc}.") from exc
+    show(chunks, [], arguments.max_tokens, arguments.stats, is_json=bool(arguments.format))
 
 
 def show(
@@ -179,12 +164,14 @@ def show(
     pieces: list[str],
     max_tokens: int | None,
     stats: bool = False,
+    is_json: bool = False,
 ) -> None:
     """Prints an answer as it arrives and adds it to `pieces`, then prints warnings and
-    statistics."""
+    statistics. Raises CoeldError, also if the answer was cut off where that makes it useless."""
     usage: dict[str, Any] = {}
     reason, thinking = None, False
-    answer, thoughts = (WordWrapper(terminal_columns(each)) for each in (sys.stdout, sys.stderr))
+    answer = WordWrapper(0 if is_json else terminal_columns(sys.stdout))
+    thoughts = WordWrapper(terminal_columns(sys.stderr))
     try:
         for chunk in showing_prefill(chunks):
             usage = chunk.get("usage", usage)
@@ -212,15 +199,19 @@ def show(
             f"coeld: the context is full: the answer ends here, unfinished. {advice}",
             file=sys.stderr,
         )
-    if reason == "length" and thinking:
-        print(
-            "coeld: the model was still thinking, so there is no answer. Allow more tokens, set "
-            "--reasoning-budget, or turn thinking off with --no-think.",
-            file=sys.stderr,
-        )
     if usage and (stats or sys.stderr.isatty()):
         text = "\n".join(stats_lines(usage, stats))
         print(f"\x1b[2m{text}\x1b[0m" if sys.stderr.isatty() else text, file=sys.stderr)
+    if reason == "length" and thinking:
+        raise CoeldError(
+            "the model was still thinking, so there is no answer. Allow more tokens, set "
+            "--reasoning-budget, or turn thinking off with --no-think."
+        )
+    if reason == "length" and is_json:
+        raise CoeldError(
+            "the answer was cut off, so its JSON is incomplete. Allow more tokens, or limit its "
+            "size with maxLength and maxItems in a schema."
+        )
 
 
 def _print_reasoning(text: str) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from coeld.errors import CoeldError
+from coeld.errors import BadRequest, CoeldError
 from coeld.host.daemon_client import STATUS_S, get_json
 from coeld.ui.client import socket_of, stream_with_retries
 from coeld.ui.commands.ask import add_asking_options, sampling, show
@@ -47,41 +47,54 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     with leased(socket_of(arguments)):
+        get_json(socket_of(arguments), "/status", STATUS_S)  # fails before anything is typed
         chat(arguments)
 
 
 def chat(arguments: argparse.Namespace) -> None:
+    """Goes on after an error. If a script has sent the messages, raises CoeldError at the end."""
     socket = socket_of(arguments)
     messages: Messages = []
-    prompt = LineReader()
+    prompt, failures = LineReader(), 0
     print("Ctrl-C stops an answer, Ctrl-D ends, /help lists the commands.", file=sys.stderr)
     while (text := _read_message(prompt)) is not None:
-        word = text.strip()
-        if word == "/clear":
-            messages.clear()
-            print("A new conversation begins.", file=sys.stderr)
-        elif word in ("/think", "/nothink"):
-            arguments.think = word == "/think"
-            print(f"Thinking is {'on' if arguments.think else 'off'}.", file=sys.stderr)
-        elif found := SET_BUDGET.fullmatch(word):
-            arguments.think, arguments.reasoning_budget = True, int(found[1])
-            limit = "without a limit" if found[1] == "-1" else f"for at most {found[1]} tokens"
-            print(f"Thinking is on, {limit}.", file=sys.stderr)
-        elif word in ("/help", "/?"):
-            print(HELP, file=sys.stderr)
-        elif word.partition(" ")[0] == "/model":
-            _choose_model(word.removeprefix("/model").strip(), arguments, socket)
-        elif found := SET_SYSTEM.fullmatch(word):
-            arguments.system = (found[1] or "").strip()
-            print(f"The system prompt is {'set' if found[1] else 'removed'}.", file=sys.stderr)
-        elif found := SET_TEMPERATURE.fullmatch(word):
-            _set_temperature(found[1], arguments)
-        elif word.partition(" ")[0] == "/set":
-            print("coeld: write /set system TEXT or /set temperature T.", file=sys.stderr)
-        elif COMMAND.fullmatch(word):
-            print(f"coeld: there is no {word}; /help lists the commands.", file=sys.stderr)
-        elif word:
-            _send_message(messages, text, arguments, socket)
+        try:
+            _handle(messages, text, arguments, socket)
+        except CoeldError as exc:
+            print(f"coeld: {exc}", file=sys.stderr)
+            failures += 1
+    if failures and not prompt.by_hand:
+        raise CoeldError(f"{failures} of the messages failed.")
+
+
+def _handle(messages: Messages, text: str, arguments: argparse.Namespace, socket: Path) -> None:
+    """Runs a command or sends a message. Raises CoeldError."""
+    word = text.strip()
+    if word == "/clear":
+        messages.clear()
+        print("A new conversation begins.", file=sys.stderr)
+    elif word in ("/think", "/nothink"):
+        arguments.think = word == "/think"
+        print(f"Thinking is {'on' if arguments.think else 'off'}.", file=sys.stderr)
+    elif found := SET_BUDGET.fullmatch(word):
+        arguments.think, arguments.reasoning_budget = True, int(found[1])
+        limit = "without a limit" if found[1] == "-1" else f"for at most {found[1]} tokens"
+        print(f"Thinking is on, {limit}.", file=sys.stderr)
+    elif word in ("/help", "/?"):
+        print(HELP, file=sys.stderr)
+    elif word.partition(" ")[0] == "/model":
+        _choose_model(word.removeprefix("/model").strip(), arguments, socket)
+    elif found := SET_SYSTEM.fullmatch(word):
+        arguments.system = (found[1] or "").strip()
+        print(f"The system prompt is {'set' if found[1] else 'removed'}.", file=sys.stderr)
+    elif found := SET_TEMPERATURE.fullmatch(word):
+        _set_temperature(found[1], arguments)
+    elif word.partition(" ")[0] == "/set":
+        raise BadRequest("write /set system TEXT or /set temperature T.")
+    elif COMMAND.fullmatch(word):
+        raise BadRequest(f"there is no {word}; /help lists the commands.")
+    elif word:
+        _send_message(messages, text, arguments, socket)
 
 
 def _set_temperature(text: str, arguments: argparse.Namespace) -> None:
@@ -90,21 +103,18 @@ def _set_temperature(text: str, arguments: argparse.Namespace) -> None:
             arguments.temperature = value
             print(f"The temperature is {value:g}.", file=sys.stderr)
             return
-    print("coeld: the temperature must be a number from 0 to 2.", file=sys.stderr)
+    raise BadRequest("the temperature must be a number from 0 to 2.")
 
 
 def _choose_model(name: str, arguments: argparse.Namespace, socket: Path) -> None:
     """Switches to a model that the daemon knows. Without a name, lists the models."""
-    try:
-        if name:
-            get_json(socket, f"/v1/models/{quote(name)}", STATUS_S)
-            arguments.model = name
-        else:
-            models = get_json(socket, "/v1/models", STATUS_S)["data"]
-            print(f"Installed: {', '.join(model['id'] for model in models)}.", file=sys.stderr)
-        print(f"The chat uses {arguments.model or 'the default model'}.", file=sys.stderr)
-    except CoeldError as exc:
-        print(f"coeld: {exc}", file=sys.stderr)
+    if name:
+        get_json(socket, f"/v1/models/{quote(name)}", STATUS_S)
+        arguments.model = name
+    else:
+        models = get_json(socket, "/v1/models", STATUS_S)["data"]
+        print(f"Installed: {', '.join(model['id'] for model in models)}.", file=sys.stderr)
+    print(f"The chat uses {arguments.model or 'the default model'}.", file=sys.stderr)
 
 
 def _read_message(prompt: LineReader) -> str | None:
@@ -135,16 +145,15 @@ def _send_message(
         chunks, seen = tee(
             stream_with_retries(socket, "/v1/chat/completions", body, arguments.wait)
         )
-        show(chunks, pieces, arguments.max_tokens)
+        show(chunks, pieces, arguments.max_tokens, is_json=bool(arguments.format))
         *_, last = seen
         _forget(messages, last["usage"]["x_coeld"]["dropped_messages"])
     except KeyboardInterrupt:
         if not pieces:
             print(file=sys.stderr)
-    except CoeldError as exc:
-        print(f"coeld: {exc}", file=sys.stderr)
-    if any(pieces):
-        messages += [question, {"role": "assistant", "content": "".join(pieces)}]
+    finally:
+        if any(pieces):
+            messages += [question, {"role": "assistant", "content": "".join(pieces)}]
 
 
 def _forget(messages: Messages, count: int) -> None:

@@ -45,8 +45,6 @@ SOURCES: Final = (
     "GGUF file, a Hugging Face folder, or a model that Ollama has here"
 )
 RETURNS: Final = ", so this device fetches it again whenever the swarm has it open"
-INTERRUPTED: Final = 130
-"""Shells use this exit status after Ctrl-C."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -108,7 +106,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     remove.set_defaults(run=_remove)
 
 
-def _add(args: argparse.Namespace) -> int:
+def _add(args: argparse.Namespace) -> None:
     check_precision_arguments(args)
     template = read_own_template(args.chat_template) if args.chat_template else None
     store = store_of(args, to_change=True)
@@ -118,21 +116,17 @@ def _add(args: argparse.Namespace) -> int:
     as_it_is = source.entry and not (
         args.name or args.update or args.part or template or has_precision_arguments(args)
     )
-    try:
-        damaged = not args.part and needs_repair(store, name)
-        manifest = installed(store, name) if as_it_is else None
-        if manifest is None or (damaged and not _swarm_repairs(args, store, manifest)):
-            manifest = install_with_progress(
-                store, source, name, _options(args, damaged, template), args, args.report
-            )
-    except KeyboardInterrupt:
-        return INTERRUPTED
+    damaged = not args.part and needs_repair(store, name)
+    manifest = installed(store, name) if as_it_is else None
+    if manifest is None or (damaged and not _swarm_repairs(args, store, manifest)):
+        manifest = install_with_progress(
+            store, source, name, _options(args, damaged, template), args, args.report
+        )
     if isinstance(manifest, EncoderManifest):
         _report_encoder(store, manifest, time.monotonic() - start)
-        return 0
-    _report(store, manifest, time.monotonic() - start)
-    _suggest(store, manifest, store_option(args, store))
-    return 0
+    else:
+        _report(store, manifest, time.monotonic() - start)
+        _suggest(store, manifest, store_option(args, store))
 
 
 def _suggest(store: Store, manifest: Manifest, where: str) -> None:

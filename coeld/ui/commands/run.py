@@ -27,11 +27,12 @@ from coeld.store.store import Store
 from coeld.swarm.update.aliases import targets
 from coeld.ui.arguments import store_of
 from coeld.ui.client import POLL_S, socket_of
-from coeld.ui.commands.ask import add_asking_options, ask, read_question
+from coeld.ui.commands.ask import add_asking_options, ask
 from coeld.ui.commands.chat import chat
 from coeld.ui.commands.model import SOURCES
 from coeld.ui.daemon_lease import leased
 from coeld.ui.models.install import install_with_progress
+from coeld.ui.question import read_question
 from coeld.ui.temporary_daemon import starting_lock, temporary_daemon
 from coeld.wire.status import DaemonStatus
 
@@ -42,7 +43,9 @@ why."""
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("source", metavar="MODEL", help=f"an installed model, {SOURCES}")
-    parser.add_argument("text", nargs="*", metavar="QUESTION", help="the question; omit it to chat")
+    parser.add_argument(
+        "text", nargs="*", default=[], metavar="QUESTION", help="the question; omit it to chat"
+    )
     parser.add_argument("--name", help="what to call the model when it is installed")
     parser.add_argument("--store", type=Path, metavar="DIR", help="where models are kept")
     parser.add_argument("--stats", action="store_true", help="say how fast it was, on stderr")
@@ -52,8 +55,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> None:
     question = read_question(args.text)
-    if args.text and not question.strip():
-        raise BadRequest("The question is empty: write one, or leave it out to chat.")
+    if question is not None and not question.strip():
+        raise BadRequest("The question is empty: write one, or leave it out to chat in a terminal.")
     status = daemon_status(socket_of(args))
     if status and not args.store:
         store = Store(Path(status.agent.store_dir), status.storage.reserve_bytes)
@@ -61,7 +64,7 @@ def run(args: argparse.Namespace) -> None:
         store = store_of(args, to_change=True)
     args.model = _installed(args, store, status)
     with _daemon(args, store) as args.socket:
-        if question.strip():
+        if question:
             ask(question, args)
         else:
             chat(args)
@@ -143,7 +146,8 @@ def _daemon(args: argparse.Namespace, store: Store) -> Iterator[Path]:
         with ExitStack() as starting:
             if (status := _leased_status(socket, stack)) is None:
                 starting.enter_context(starting_lock(config))
-                status = _leased_status(socket, stack)  # another command may have started one
+                socket = socket_of(args)  # another command may have started one
+                status = _leased_status(socket, stack)
             if not (status and _serves(status, args.model)):
                 socket = stack.enter_context(_started(args, config, store, status))
         yield socket

@@ -14,7 +14,7 @@ from coeld.host.daemon_client import get_json, get_status
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
 from coeld.ui.client import add_socket_options, socket_of
-from coeld.ui.render.overview import drafts_text, overview, short_name, verdict_lines
+from coeld.ui.render.overview import device_state, drafts_text, overview, short_name, verdict_lines
 from coeld.ui.render.swarm_summary import headline
 from coeld.wire.status import DaemonStatus
 from coeld.wire.status_node import MemberStatus, OpenModelStatus
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 PARTS_SHOWN: Final = 3
 """With more partly owned layers than this, a percentage is shown in place of their experts."""
+UNFOLDED_NAME: Final = 14
+"""A longer name may be folded, so that the layers keep some room in a narrow terminal."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -107,14 +109,15 @@ def devices(status: DaemonStatus) -> "Table":
         primary = _lots(node.routes.primary.get(member.node, ()))
         table.add_row(
             short_name(member, node.members) + (" *" if member.node == node.me else ""),
-            "incompatible" if member.node in foreign else _state(member),
+            "incompatible" if member.node in foreign else device_state(member, status),
             _memory(member, model),
             f"{member.kernel_mb_per_s / 1e3:.1f} GB/s",
             f"{member.cpu_load_percent} %",
             *(_layers(lots, model) for lots in (held & primary, held - primary)),
         )
-    for column in table.columns[:-2]:
+    for column in table.columns[1:-2]:
         column.no_wrap = True
+    table.columns[0].no_wrap = all(len(str(c)) <= UNFOLDED_NAME for c in table.columns[0].cells)
     table.caption = "* this device"
     return table
 
@@ -175,14 +178,6 @@ def request_rates(status: DaemonStatus) -> str:
                 f" prompt tokens, {60 * rates.tokens:,.0f} generated"
             )
     return "\n".join(lines)
-
-
-def _state(member: MemberStatus) -> str:
-    if member.status != "alive":
-        return "silent" if member.status == "suspect" else "away"
-    if not member.engine:
-        return "starting"
-    return "paused" if member.sparing else "up"
 
 
 def _memory(member: MemberStatus, model: OpenModelStatus | None) -> str:

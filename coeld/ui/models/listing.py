@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -24,6 +25,7 @@ from coeld.ui.arguments import store_option
 from coeld.ui.client import socket_of
 from coeld.ui.models.conflicts import describe, kept_models
 from coeld.ui.models.fitting import hardware
+from coeld.ui.render.columns import COLUMNS, GAP, padded, wrapped
 from coeld.ui.render.plan_summary import FEWER_BITS, file_text, rough_duration
 from coeld.wire.status import DaemonStatus
 
@@ -32,6 +34,12 @@ Predict = Callable[[str, ModelDemand | int], Row]
 """Predicts the fit of a named chat model, or of the bytes that an embedding model needs."""
 
 STATUS_S: Final = 5.0
+LEGEND: Final = f"""\
+devices: how many like this one hold it in memory; fewer read experts from disk.
+short: memory that is missing from the budgets (memory.budget_mb).
+tok/s: predicted for short prompts; `coeld status` shows the measured speed.
+wait: until the first token after a new prompt of {LONG_PROMPT_TOKENS:,} tokens.
+* untested with its trained weights; only generated weights have been run."""
 
 
 def list_models(store: Store, args: argparse.Namespace) -> None:
@@ -66,9 +74,9 @@ def list_models(store: Store, args: argparse.Namespace) -> None:
     shared = {model.name for model in swarm_models if len(model.devices) > 1}
     _print_installed(store, listing["installed"], shared)
     for name, model in aliases.items():
-        print(f"  {stored[name].label or name}  alias of {model}")
+        _print_item(f"{stored[name].label or name}  alias of {model}")
     for name, given in defaults.items():
-        print(f"  {stored[name].label or name}  has defaults: {', '.join(given)}")
+        _print_item(f"{stored[name].label or name}  has defaults: {', '.join(given)}")
     for conflict in listing["conflicts"]:
         print(f"\nname conflict: {describe(conflict['kept_as'], conflict['name'])}.")
     _print_unfinished(listing["unfinished"], store_option(args, store))
@@ -121,6 +129,7 @@ def _installed(store: Store, shelf: Store | Encoders, name: str, predict: Predic
         row["context_tokens"] = manifest.tokens_max
         row["missing_files"] = missing_files(store, manifest)
         row |= {key: getattr(manifest, key) for key in keys}
+        row["memory_bytes"] = manifest.memory_bytes
         return row | predict(name, manifest.memory_bytes)
     return {
         "name": name,
@@ -141,7 +150,8 @@ def _available(entry: CatalogueEntry, predict: Predict) -> Row:
     row = {key: getattr(entry, key) for key in keys} | {"tested": entry.tested}
     row["installed_bytes"] += entry.vision_bytes
     if entry.kind != "chat":
-        return row | {"kind": entry.kind} | predict(entry.name, entry.memory_bytes)
+        row |= {"kind": entry.kind, "memory_bytes": entry.memory_bytes}
+        return row | predict(entry.name, entry.memory_bytes)
     return row | predict(entry.name, catalogue_demand(entry))
 
 
@@ -163,24 +173,36 @@ def _print_installed(store: Store, models: list[Row], shared: set[str]) -> None:
         if "error" in model:
             print(f"  {model['name']}  DAMAGED: {model['error']}")
             continue
-        fits = "; ".join(f"{where}: {text}" for where, text in _fits(model).items())
+        notes = [
+            f"this {key}: {_fit_text(model[key])}" for key in ("device", "swarm") if model[key]
+        ]
         missing = model["missing_files"]
         if missing and model["name"] in shared and model["experts"]:
-            fits += f"; {missing} of its files are not on this device"
+            notes.append(f"{missing} of its files are not on this device")
         elif missing:
-            fits = (
+            notes = [
                 f"INCOMPLETE: {missing} of its files are damaged or missing. Unless another device "
                 "has them, repair it: run its `coeld model add` again."
-            )
+            ]
         shape = (
             f"embeddings of {model['dimensions']} dimensions"
             if model.get("kind") == "embedding"
             else model.get("kind") or _layers(store, model["name"])
         )
-        print(
-            f"  {model['name']}  {size_text(model['bytes'])}, {shape}, {model['licence']}, "
-            f"from {model['source']}\n    {fits}"
-        )
+        _print_item(f"{model['name']}  {size_text(model['bytes'])}, {shape}, {model['licence']}")
+        source = re.sub("(@[0-9a-f]{8})[0-9a-f]{32}", r"\1", model["source"])
+        for note in (f"from {source}", *_memory_note(model), *notes):
+            _print_item(note, 2 * GAP)
+
+
+def _print_item(text: str, indent: str = GAP) -> None:
+    print(*wrapped(text, indent, 2 * GAP), sep="\n")
+
+
+def _memory_note(model: Row) -> list[str]:
+    """An embedding model or a reranker takes much more memory than its file."""
+    size = model.get("memory_bytes")
+    return [f"needs {size_text(size)} of memory"] if size else []
 
 
 def _print_unfinished(imports: list[Row], where: str) -> None:
@@ -195,19 +217,35 @@ def _print_available(models: list[Row]) -> None:
     if not models:
         return
     print("\navailable (`coeld run NAME` or `coeld model add NAME`); speeds are predictions:")
-    rows = [["name", "download", "size", "devices", *_fits(models[0]), "licence", ""]]
-    for model in models:
-        sizes = size_text(model["download_bytes"]), size_text(model["installed_bytes"])
-        about = model["licence"], model["description"]
-        needed = str(model["devices_needed"] or f">{DEVICES_MAX}")
-        name = model["name"] + ("" if model["tested"] else " *")
-        rows.append([name, *sizes, needed, *_fits(model).values(), *about])
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        print("  " + "  ".join(map(str.ljust, row, widths)).rstrip())
-    print("devices: how many like this one hold it in memory; fewer read experts from disk.")
-    print(f"wait: until the first token after a new prompt of {LONG_PROMPT_TOKENS:,} tokens.")
-    print("* untested with its trained weights; only generated weights have been run.")
+    where = "swarm" if models[0]["swarm"] else "device"
+    headings = "download", "devices", f"this {where}", "tok/s", "wait"
+    rows = [_figures(model, model[where]) for model in models]
+    widths = [max(map(len, column)) for column in zip(headings, *rows, strict=True)]
+
+    def print_row(name: str, cells: Sequence[str]) -> None:
+        figures = GAP + GAP.join(map(padded, cells, widths, ">><>>"))
+        start, room = GAP + name, COLUMNS - len(figures)
+        if len(start) > room:
+            print(start)
+            start = ""
+        print((start.ljust(room) + figures).rstrip())
+
+    print_row("name", headings)
+    for model, row in zip(models, rows, strict=True):
+        print_row(model["name"] + ("" if model["tested"] else " *"), row)
+        notes = [model["description"], model["licence"]]
+        notes += _memory_note(model) or [f"size {size_text(model['installed_bytes'])}"]
+        if where == "swarm":
+            notes.append(f"alone: {_fit_text(model['device'], briefly=True)}")
+        _print_item("; ".join(notes), 2 * GAP)
+    print(LEGEND)
+
+
+def _figures(model: Row, found: Row) -> tuple[str, ...]:
+    needed = str(model["devices_needed"] or f">{DEVICES_MAX}")
+    if "memory_bytes" in model and not model["device"]["fits"]:
+        needed = "-"  # it cannot be divided
+    return size_text(model["download_bytes"]), needed, *_fit_cells(found)
 
 
 def _print_smaller(models: list[Row]) -> None:
@@ -219,16 +257,23 @@ def _print_smaller(models: list[Row]) -> None:
         print(f"  {file_text(file)}")
 
 
-def _fits(model: Row) -> dict[str, str]:
-    return {f"this {key}": _fit_text(model[key]) for key in ("device", "swarm") if model[key]}
-
-
-def _fit_text(found: Row) -> str:
-    speed = found["tokens_per_s"]
-    wait = f", wait {rough_duration(found['long_prompt_s'])}" if found["long_prompt_s"] else ""
+def _fit_cells(found: Row) -> tuple[str, str, str]:
+    """Returns how a model fits, its speed and its wait. Unknown figures are empty."""
     if found["offloading"]:
-        return f"from disk, {speed:.1f} tok/s{wait}" if speed else "from disk"
-    if not found["fits"]:
-        return f"{size_text(found['missing_bytes'])} short"
-    text = f"fits, {speed:.{1 if speed < 10 else 0}f} tok/s{wait}" if speed else "fits"
-    return f"{text} (partly 4-bit)" if found["requantized"] else text
+        how = "from disk"
+    elif found["fits"]:
+        how = "partly 4-bit" if found["requantized"] else "fits"
+    else:
+        how = f"{size_text(found['missing_bytes'])} short"
+    speed, wait_s = found["tokens_per_s"], found["long_prompt_s"]
+    speed_text = f"{speed:.{1 if speed < 10 else 0}f}" if speed else ""
+    return how, speed_text, rough_duration(wait_s) if wait_s else ""
+
+
+def _fit_text(found: Row, briefly: bool = False) -> str:
+    how, speed, wait = _fit_cells(found)
+    if not speed:
+        return how
+    if briefly:
+        return f"{speed} tok/s"
+    return f"{how}, {speed} tok/s predicted" + (f", wait {wait}" if wait else "")

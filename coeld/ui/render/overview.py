@@ -168,12 +168,10 @@ def _primary_lots(member: MemberStatus, status: DaemonStatus) -> int:
     return sum(count for _layer, _first, count in runs)
 
 
-def _device(member: MemberStatus, status: DaemonStatus) -> tuple[str, str, str, str]:
-    """Return the state, share, memory and link of a running device."""
-    model, routes = status.node.model, status.node.routes
-    lots = _primary_lots(member, status)
-    if member.status == "suspect":
-        state = "silent"
+def device_state(member: MemberStatus, status: DaemonStatus) -> str:
+    routes, lots = status.node.routes, _primary_lots(member, status)
+    if member.status != "alive":
+        state = "silent" if member.status == "suspect" else "away"
     elif member.untested and member.relapses > 1:
         state = "failing"
     elif not member.engine or member.opening:
@@ -186,6 +184,13 @@ def _device(member: MemberStatus, status: DaemonStatus) -> tuple[str, str, str, 
         state = "answers alone" if member.node in routes.answering_alone else "active"
     else:
         state = "standby" if member.serving else "idle"
+    return state
+
+
+def _device(member: MemberStatus, status: DaemonStatus) -> tuple[str, str, str, str]:
+    """Return the state, share, memory and link of a running device."""
+    model, routes = status.node.model, status.node.routes
+    state, lots = device_state(member, status), _primary_lots(member, status)
     share = f"{100 * lots / routes.total:.0f} %" if lots else "-"
     held_mb, budget_mb = held_bytes(member, model) / 1e6, member.memory_budget_bytes / 1e6
     return state, share, f"{held_mb:,.0f} of {budget_mb:,.0f} MB", _link(member.node, status)

@@ -310,10 +310,12 @@ def show_known() -> None:
     console = Console(highlight=False)
     console.print("shapes: " + ", ".join(shipped("shapes")))
     console.print("types: " + ", ".join(NAMES))
-    table = table_of("profiles", "name", "device", "weights", "rows", "source")
+    table = table_of("profiles", "name", "weights", "rows", "device and source")
+    for column in table.columns[:-1]:
+        column.no_wrap = True
     for name, profile in profiles().items():
         speed = f"{profile.kernel_mb_per_s / 1000:.1f} GB/s"
         source = profile.source if profile.measured else f"estimated: {profile.source}"
         rows = f"{profile.row_mb_per_s / 1000:.1f}"
-        table.add_row(name, profile.title, speed, rows, source)
+        table.add_row(name, speed, rows, f"{profile.title}\n{source}")
     console.print(table)

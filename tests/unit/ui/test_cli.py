@@ -242,6 +242,14 @@ def test_the_table_of_devices_fits_the_terminal(width: int) -> None:
         assert len(lines) <= 9
 
 
+def test_the_table_of_devices_has_the_states_of_the_overview_and_crops_nothing() -> None:
+    status, out = swarm_status(2), io.StringIO()
+    status["node"]["members"][1] |= {"untested": True, "relapses": 2, "name": "x" * 60}
+    Console(file=out, width=80).print(devices(typed(status)))
+    assert all(text in out.getvalue() for text in ("active", "failing", "62 %"))
+    assert out.getvalue().count("x") == 60
+
+
 def test_only_those_are_named_who_are_asked() -> None:
     status = swarm_status(3)
     rates = {"requests": 0.0, "prompt_tokens": 0.0, "tokens": 0.0}
@@ -396,6 +404,14 @@ def test_links_show_what_was_measured_and_what_was_not() -> None:
         ("help model remove", 0, "usage: coeld model rm"),
         ("stauts", 2, "Did you mean `coeld status`?"),
         ("model ad x", 2, "Did you mean `coeld model add`?"),
+        ("version", 2, "Did you mean `coeld --version`?"),
+        ("logs", 2, "journalctl"),
+        ("run", 2, "required: MODEL\n"),
+        ("plan tiny", 2, "plan: error: unrecognized arguments: tiny. Did you mean --model tiny?"),
+        ("status --jsno", 2, "Did you mean --json?"),
+        ("model rm x --forse", 2, "usage: coeld model rm"),
+        ("ask x --format jsno", 2, "Write --format json"),
+        ("ask x --format /dev/null", 2, "is not valid JSON"),
         ("xyzzy", 2, "`coeld --help` lists the commands."),
     ],
 )

@@ -3,6 +3,7 @@
 import argparse
 import json
 import os
+import re
 import shlex
 from pathlib import Path
 
@@ -136,7 +137,7 @@ def test_an_interruption_is_reported_without_a_traceback(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(Store, "save", interrupt)
-    assert run("add", str(tiny_gguf)) == 130
+    assert main(["model", "add", str(tiny_gguf)]) == 130
     assert "to continue" in capsys.readouterr().err
     assert Store(place).names() == []
 
@@ -199,7 +200,7 @@ def add_interrupted(*words: str) -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Store, "save", interrupt)
-        assert run("add", *words) == 130
+        assert main(["model", "add", *words]) == 130
 
 
 @pytest.mark.parametrize(
@@ -285,11 +286,14 @@ def test_the_list_says_what_fits_this_device_and_a_swarm_without_a_model(
     status = {"node": {"me": "a" * 16, "members": members}}
     monkeypatch.setattr(model_list, "get_status", lambda *_: typed(status))
     run("list")
-    lines = {line.split()[0]: line for line in capsys.readouterr().out.splitlines() if line}
-    assert "this swarm" in lines["name"]
-    assert lines["granite-3.1-1b-a400m"].count("tok/s") == 2
-    assert lines["olmoe-1b-7b"].index("short") < lines["olmoe-1b-7b"].index("tok/s")
-    assert lines["qwen3-30b-a3b"].count("GB short") == 2
+    shown = capsys.readouterr().out
+    assert max(map(len, shown.splitlines()[1:])) <= 80
+    rows = {row.split()[0]: " ".join(row.split()) for row in re.split(r"\n  (?=\S)", shown)}
+    assert "this swarm tok/s" in rows["name"]
+    assert re.search(r"fits \d.*alone: \S+ tok/s", rows["granite-3.1-1b-a400m"])
+    assert re.search(r"fits \d.*alone: .* short", rows["olmoe-1b-7b"])
+    assert rows["qwen3-30b-a3b"].count("GB short") == 2
+    assert "MB of memory" in rows["all-minilm-l6-v2"]
 
     for member in members:  # their stores are empty, so the speed of their disks is not known
         member["disk_free_bytes"] = 30 * 10**9

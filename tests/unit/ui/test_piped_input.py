@@ -1,12 +1,13 @@
 """Piped text reaches the model the same, however it was saved. Other files are named."""
 
+import socket
 from contextlib import ExitStack
 
 import pytest
 
 from coeld.errors import BadRequest
-from coeld.ui.commands.ask import read_question
 from coeld.ui.prompt import LineReader
+from coeld.ui.question import read_question
 
 TEXT = "Rita pays 41 € for the lunch.\nGrüße\n"
 
@@ -63,3 +64,14 @@ def test_empty_input_gets_a_warning(pipe, capsys):
 def test_a_stray_nul_does_not_make_a_text_binary(pipe):
     pipe(f"{TEXT}\0".encode())
     assert read_question([]).startswith(TEXT)
+
+
+def test_a_socket_is_read_like_a_pipe_unless_it_stays_empty(monkeypatch, capsys):
+    ours, theirs = socket.socketpair()
+    with ours, theirs, theirs.makefile() as stdin:
+        monkeypatch.setattr("sys.stdin", stdin)
+        assert read_question(["Who?"]) == "Who?"
+        assert "nothing came on standard input" in capsys.readouterr().err
+        ours.sendall(TEXT.encode())
+        ours.shutdown(socket.SHUT_WR)
+        assert read_question(["Who?"]) == f"Who?\n\n{TEXT}"

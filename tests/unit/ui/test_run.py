@@ -21,7 +21,7 @@ from lab.models.tiny_checkpoints import write_folder
 from lab.waiting import until
 from tests.harness.terminal import Terminal
 
-SHORT = ("--max-tokens", "4", "--stats")
+SHORT = ("--max-tokens", "4", "--seed", "0", "--stats")
 
 
 @pytest.fixture(autouse=True)

@@ -170,7 +170,7 @@ def test_a_download_resumes_after_a_signal(hub, store, expected, stop) -> None:
         assert any(line.startswith("downloading 50 %") for line in child.stderr)
         child.send_signal(stop)
         assert "Traceback" not in child.stderr.read()
-    assert child.returncode == (130 if stop == signal.SIGINT else -stop)
+    assert child.returncode == -stop
     kept = unfinished(store)["llama-q8_0"]
     hub.faults, hub.sent = {}, []
     subprocess.run(command, check=True, capture_output=True)

@@ -1,0 +1,71 @@
+"""Reads a question from the command line and from standard input."""
+
+import os
+import re
+import select
+import stat
+import sys
+from collections.abc import Iterator
+from typing import Final
+
+from coeld.errors import BadRequest
+from coeld.settings.text_files import decoded
+
+SILENCE_S: Final = 2.0
+"""After this long without input, the user is notified that the command waits for it."""
+SOCKET_S: Final = 0.5
+"""A socket has this long to deliver its first byte. Node.js passes input through one, and leaves
+it open when there is none."""
+CHUNK_BYTES: Final = 1 << 16
+
+
+def read_question(words: list[str], raw: bool = False) -> str | None:
+    """Joins the words with any piped text, which goes where "-" stands, or after them. Unless
+    `raw`, its line endings become LF, so that the answer does not depend on the editor.
+
+    Returns None if there are neither words nor a pipe. Raises BadRequest.
+    """
+    if "-" not in words and not _is_piped_in():
+        return " ".join(words) if words else None
+    piped = _standard_input()
+    if not raw:
+        piped = re.sub(r"\r\n?", "\n", piped)
+    if not piped.strip() and {*words} - {"-"}:
+        print("coeld: standard input is empty: only the question is sent", file=sys.stderr)
+    if "-" in words:
+        return " ".join(piped if word == "-" else word for word in words)
+    return "\n\n".join(text for text in (" ".join(words), piped) if text.strip())
+
+
+def _is_piped_in() -> bool:
+    """Returns whether standard input is a pipe, a socket in use, or an unread file. A partly read
+    file belongs to a shell loop such as `while read`."""
+    try:
+        mode = os.fstat(sys.stdin.fileno()).st_mode
+        if stat.S_ISREG(mode):
+            return sys.stdin.buffer.tell() == 0
+    except (OSError, ValueError):
+        return False
+    if stat.S_ISSOCK(mode) and not _is_readable(SOCKET_S):
+        print("coeld: nothing came on standard input (to wait for it, add -)", file=sys.stderr)
+        return False
+    return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
+
+
+def _is_readable(within_s: float | None) -> bool:
+    return bool(select.select([sys.stdin], [], [], within_s)[0])
+
+
+def _standard_input() -> str:
+    if not _is_readable(SILENCE_S):
+        print("coeld: reading standard input to its end (to skip it: < /dev/null)", file=sys.stderr)
+    try:
+        return decoded(b"".join(_chunks()))
+    except (OSError, ValueError) as exc:
+        raise BadRequest(f"standard input cannot be read: {exc}.") from exc
+
+
+def _chunks() -> Iterator[bytes]:
+    """Unlike `sys.stdin`, this also reads to the end if the parent has made it non-blocking."""
+    while _is_readable(None) and (chunk := os.read(sys.stdin.fileno(), CHUNK_BYTES)):
+        yield chunk
