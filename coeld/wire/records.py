@@ -52,7 +52,7 @@ from coeld.wire.pruning import NOT_MEASURED, PruningState
 from coeld.wire.rollout import NO_VERSIONS, Versions
 from coeld.wire.workload import NO_REQUESTS, MeasuredDecode, PeriodTotals, Rates, WorkloadSummary
 
-VERSION: Final = 16
+VERSION: Final = 17
 """It also rises with the engines' protocol: a device that cannot compute must not win experts."""
 
 MESSAGE_BYTES_MAX: Final = 256 * 1024
