@@ -138,6 +138,8 @@ class Scheduler:
             if request.optional and self._local.activity.wait_s:
                 request.cancelled.set()
         for request in [each for each in self.active if each.cancelled.is_set()]:
+            if request.is_remote and request.tag & PRIVATE:
+                self._close(abort=True)  # its entry may be cut off, and continue it elsewhere
             self._end(request, None)
         if self._hand_over_by_s and began_s + self._next_copy_s() >= self._hand_over_by_s:
             self._fail(EngineGone("it is stopping"), lambda request: request.is_remote)
