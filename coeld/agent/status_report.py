@@ -13,6 +13,7 @@ from msgspec import structs
 from coeld import __version__
 from coeld.agent.api.monitoring.installs import installs
 from coeld.agent.assembly import Parts
+from coeld.agent.catalogue.target_choice import fallback_status
 from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.support.time_left import TimeLeft
 from coeld.diagnosis.verdict import decide, incompatible
@@ -53,6 +54,7 @@ class StatusReporter:
             versions=SoftwareVersions(coeld=__version__, python=platform.python_version()),
             node=parts.node.status(shown.index),
             models=models,
+            fallbacks=fallback_status(parts.node.residency, parts.models.fallbacks_used),
             installs=installs(
                 parts.node.perception.present(),
                 parts.installer.latest,

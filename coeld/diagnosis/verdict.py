@@ -14,6 +14,7 @@ from msgspec import structs
 
 from coeld.diagnosis.advice import BROKEN_MODEL, ONE_WAY, REJOIN, as_sentence, has_other_key
 from coeld.diagnosis.brokers import unshared_broker_advice, without_broker
+from coeld.diagnosis.lost_models import lost_models
 from coeld.wire.status import DaemonStatus, State, Verdict
 from coeld.wire.status_faults import device_faults
 from coeld.wire.status_host import DamageStatus
@@ -46,8 +47,11 @@ def decide(status: DaemonStatus, now: float) -> Verdict:
         if failing := _needs_faulty_device(status) or _broken_model(status):
             return failing
         verdict = next(_impairments(status, now), None) or _ready(status)
+        lost = [*lost_models(status)]
+        verdict = structs.replace(verdict, summary=" ".join([verdict.summary, *lost]))
         if verdict.state == "degraded":
-            return structs.replace(verdict, advice=f"{STILL_ANSWERS} {verdict.advice}")
+            answers = f"{_model(status)} still answers." if lost else STILL_ANSWERS
+            return structs.replace(verdict, advice=f"{answers} {verdict.advice}")
         return verdict
     if failure := _own_failure(status):
         return failure

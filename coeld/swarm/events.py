@@ -238,7 +238,8 @@ class VersionReplaced(SlotEvent, frozen=True):
 
 
 class StoreListed(ModelEvent, frozen=True):
-    """This device's store holds these models; `default` is "" if it has no default model."""
+    """This device's store holds these models; `default` is "" if it has no default model, and may
+    be an alias with fallbacks."""
 
     models: tuple[Installed, ...]
     default: str = ""
@@ -256,6 +257,13 @@ class RequestQueued(ModelEvent, frozen=True):
     """A request waits for BeginRequest or RefuseRequest. RequestEnded follows in any case."""
 
     request: int
+    name: str
+    keep_alive_s: float | None = None
+
+
+class AliasRequested(ModelEvent, frozen=True):
+    """A request has named this alias with fallbacks."""
+
     name: str
     keep_alive_s: float | None = None
 
@@ -281,6 +289,8 @@ class SharedTableChanged(ModelEvent, frozen=True):
     digest: str = ""
     pending_deletions: frozenset[tuple[str, str, str]] = frozenset()
     """Each names a device, and the name and hash of a model that it has yet to delete."""
+    fallback_aliases: dict[str, tuple[str, ...]] = {}
+    """This maps each alias with fallbacks to its targets, the best first."""
 
 
 # ---- effects ---------------------------------------------------------------------------

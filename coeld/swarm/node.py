@@ -11,6 +11,7 @@ from random import Random
 from coeld.ids import NodeId
 from coeld.sizing.facts import FULL_PACE, NodeConfig, Pace
 from coeld.swarm.deployment.fleet import LAN
+from coeld.swarm.deployment.target_speeds import SpeedPredictor
 from coeld.swarm.events import (
     Admission,
     ApiMoved,
@@ -45,6 +46,7 @@ from coeld.swarm.perception.thresholds import Squeeze, with_links, with_resource
 from coeld.swarm.perception.workload import WorkloadMeter
 from coeld.swarm.probation import Probation
 from coeld.swarm.slot import Slot
+from coeld.swarm.update.fallbacks import Fallbacks
 from coeld.swarm.update.residency import Residency
 from coeld.wire.copying import updated
 from coeld.wire.demand import Priority
@@ -68,7 +70,7 @@ class Node:
         """If there is one, the node gossips its findings, and adds those of other devices."""
         self.squeeze = Squeeze()
         self._pace = PaceFilter()
-        self.residency = Residency(config.idle_s or NEVER)
+        self.residency = Residency(Fallbacks(SpeedPredictor), config.idle_s or NEVER)
         self.slots = [Slot(self.perception, 0, config)]
         self._probation = Probation(self.perception, self.slots)
         self._deaths = OwnDeaths(self.perception)
@@ -245,7 +247,12 @@ class Node:
         residency, perception = self.residency, self.perception
         ready = [index for index, slot in enumerate(self.slots) if slot.ready]
         switching = [index for index, slot in enumerate(self.slots) if not slot.rollout.serving]
-        same = self._resided_for == (perception.demand, ready, switching) and now < residency.due
+
+        def inputs() -> object:
+            speeds = perception.market if residency.fallbacks.aliases else None
+            return perception.demand, speeds, ready, switching
+
+        same = self._resided_for == inputs() and now < residency.due
         if residency.store is None or same:
             return False
         for effect in residency.step(perception.present(), ready, now, switching):
@@ -253,7 +260,7 @@ class Node:
                 self._assign(effect.slot, effect.name)
             self._out.append(effect)
         self._advertise_demand()
-        self._resided_for = perception.demand, ready, switching
+        self._resided_for = inputs()
         return True
 
     def _assign(self, index: int, name: str) -> None:
@@ -277,7 +284,7 @@ class Node:
         perception.advertise(updated(perception.me, wants=record.wants), urgent)
         perception.advertise(record)
         budget = record.memory_budget_bytes
-        shares = self.residency.shares(budget)
+        shares = self.residency.shares(perception.present())
         for index, slot in enumerate(self.slots):
             usable = min(budget, int(shares.get(index, budget) / slot.memory_factor))
             slot.advertise(updated(slot.record, reserved_bytes=budget - usable))

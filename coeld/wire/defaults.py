@@ -10,6 +10,7 @@ from coeld.errors import BadRequest
 
 BYTES_MAX: Final = 32 << 10
 """This limits the encoded defaults of one alias, because every device receives them."""
+FALLBACKS_MAX: Final = 8
 NO_EFFECT: Final = frozenset((
     "draft_num_predict", "f16_kv", "logits_all", "low_vram", "main_gpu", "mirostat_eta",
     "mirostat_tau", "num_batch", "num_gpu", "num_gqa", "num_keep", "num_thread", "numa",
@@ -69,13 +70,16 @@ class Defaults(Struct, frozen=True, kw_only=True, omit_defaults=True):
     schema_descriptions: bool | None = None
     reasoning_budget_tokens: Annotated[int, Meta(ge=-1, le=1 << 24)] | None = None
     continue_final_message: bool | None = None
+    fallbacks: Annotated[tuple[str, ...], Meta(max_length=FALLBACKS_MAX)] = ()
+    """These models answer when the alias's target cannot, the best first. They are stored here
+    because version 0.4.0 ignores an unknown default, but rejects a longer `Alias`."""
 
     def __bool__(self) -> bool:
         return self != Defaults()
 
     def given(self) -> dict[str, Any]:
-        """Return the fields that are set, as JSON values."""
-        return dict(msgspec.to_builtins(self))
+        """Return the request fields that are set, as JSON values."""
+        return dict(msgspec.to_builtins(self.without(["fallbacks"])))
 
     def encoded(self) -> bytes:
         return msgspec.msgpack.encode(self)
@@ -86,11 +90,11 @@ class Defaults(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def updated(self, changes: Mapping[str, Any]) -> "Defaults":
         """Return a copy with other values, skipping those in NO_EFFECT. Raises BadRequest."""
-        values = self.given()
+        values = msgspec.to_builtins(self)
         for name, value in changes.items():
             if name in NO_EFFECT or value is None or value in UNSET.get(name, ()):
                 values.pop(name, None)
-            elif name in self.__struct_fields__:
+            elif name in (*TEXTS, *PARAMETERS):
                 values[name] = _from_text(name, value) if isinstance(value, str) else value
             else:
                 raise BadRequest(
@@ -125,4 +129,5 @@ def _from_text(name: str, text: str) -> Any:
 
 
 NO_DEFAULTS: Final = Defaults()
-PARAMETERS: Final = tuple(f for f in Defaults.__struct_fields__ if f not in ("system", "messages"))
+TEXTS: Final = "system", "messages"
+PARAMETERS: Final = tuple(f for f in Defaults.__struct_fields__ if f not in (*TEXTS, "fallbacks"))

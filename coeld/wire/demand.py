@@ -6,6 +6,7 @@ from typing import Annotated, Final, NamedTuple
 from msgspec import Meta, Struct
 
 from coeld.ids import ModelHash
+from coeld.sizing.lot_sets import LAYERS_MAX, MODEL_LOTS_MAX
 from coeld.wire.defaults import NO_DEFAULTS, Defaults
 
 SLOTS_MAX: Final = 4
@@ -44,6 +45,25 @@ class Release(NamedTuple):
 def replaced_by_update(model_hash: str, replaces: Replaced) -> Replaced:
     """Return what an update replaces: the model with this hash, and what that one replaced."""
     return (ModelHash(model_hash), *replaces)[:REPLACES_MAX]
+
+
+_Count = Annotated[int, Meta(ge=1, le=MODEL_LOTS_MAX)]
+
+
+class CostShape(NamedTuple):
+    """Holds the fields of `ModelDemand` that predict the speed of a model that is not open."""
+
+    layers: Annotated[int, Meta(ge=1, le=LAYERS_MAX)]
+    experts: _Count
+    top_k: Counter
+    slices: _Count
+    stripes: _Count
+    shards: _Count
+    lot_bytes: Counter
+    requantized_lot_bytes: Counter
+    attention_bytes: Counter
+    head_bytes: Counter
+    embedding_bytes: Counter
 
 
 class Installed(Struct, frozen=True, array_like=True):
@@ -88,6 +108,8 @@ class Installed(Struct, frozen=True, array_like=True):
     hidden: Counter = 0
     """This is a chat model's hidden size."""
     has_draft_head: bool = False
+    shape: CostShape | None = None
+    """Only a chat model has this."""
 
     @property
     def kind(self) -> str:
@@ -97,16 +119,22 @@ class Installed(Struct, frozen=True, array_like=True):
 class Priority(IntEnum):
     """States why a device wants a model open. A higher one takes memory from a lower one."""
 
+    POSTPONED = -1
+    """It is a target of an alias, and is not to be loaded yet: its devices come and go."""
     IDLE = 0
     """It was used some time ago."""
-    IMPLIED = 1
+    FALLBACK = 1
+    """It takes over if the model that answers for an alias loses its devices."""
+    IMPLIED = 2
     """It is the device's default, although `model.name` is not set."""
-    DEFAULT = 2
-    WARM = 3
+    ALIAS = 3
+    """It answers for an alias with fallbacks."""
+    DEFAULT = 4
+    WARM = 5
     """It is in use, or within its keep-alive."""
-    BUSY = 4
+    BUSY = 6
     """It is in use. This is sent only while a request waits somewhere, to avoid gossip."""
-    QUEUED = 5
+    QUEUED = 7
     """Requests wait for it, or had to wait and now have their turn."""
 
 
@@ -159,6 +187,11 @@ class Alias(NamedTuple):
     defaults: Defaults = NO_DEFAULTS
     label: Label = ""
     """The alias is listed as this, if it was written with a tag or a slash."""
+
+    @property
+    def targets(self) -> tuple[str, ...]:
+        """Return the models that may answer, the best first."""
+        return (self.target, *self.defaults.fallbacks) if self.target else ()
 
 
 Installs = Annotated[tuple[Install, ...], Meta(max_length=MODELS_MAX)]

@@ -339,7 +339,7 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     def demand(self) -> tuple[object, ...]:
         """Return the values that decide which models are open."""
         models = self.installed, self.wants, self.in_use, self.unloads
-        return models, self.memory_budget_bytes, self.requantize_off
+        return models, self.memory_budget_bytes, self.requantize_off, self.data_port, self.findings
 
     @cached_property
     def data(self) -> bytes:

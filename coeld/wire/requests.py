@@ -338,6 +338,8 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     devices: tuple[str, ...] = ()
     """These devices have computed. An engine lists the ids of its stages; the agent that received
     the request adds the coordinators, and replaces all ids by names."""
+    answered_by_model: str = ""
+    """That agent sets this if the request named an alias with fallbacks."""
 
 
 AnswerEvent = (

@@ -77,6 +77,24 @@ class ModelStatus(Struct, kw_only=True):
     conflicts: list[str] = []
     """Other models that were installed under its name are kept under these."""
     aliases: list[str] = []
+    """It answers for these now."""
+    missing_bytes: int = 0
+    """The running devices lack this much memory to serve it at all."""
+
+
+class FallbackStatus(Struct):
+    """Describes an alias with fallbacks."""
+
+    name: str
+    targets: list[str]
+    answering: str
+    """A request would go to this target now."""
+    reason: str
+    fallback_answers: int = 0
+    """A fallback has answered so many requests to this device."""
+
+    def sentence(self) -> str:
+        return f"{self.name} is answered by {self.answering}: {self.reason}."
 
 
 class InstallStatus(Struct):
@@ -200,6 +218,7 @@ class DaemonStatus(Struct, kw_only=True):
     versions: SoftwareVersions
     node: NodeStatus
     models: list[ModelStatus] = []
+    fallbacks: list[FallbackStatus] = []
     installs: list[InstallStatus] = []
     requests: list[RequestStatus] = []
     engine: EngineStatus

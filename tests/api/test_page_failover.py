@@ -108,6 +108,21 @@ def test_a_device_that_is_too_busy_for_status_keeps_its_answer(pair: Pair, page:
     assert "requests" not in pair.shed.status()["api"]
 
 
+def test_a_fallback_starts_an_interrupted_answer_over(pair: Pair, page: Page) -> None:
+    def chunk(model: str, text: str, **more: object) -> str:
+        fields = {"model": model, "choices": [{"delta": {"content": text}}]} | more
+        return f"data: {json.dumps(fields)}\n\n"
+
+    ours = {"answered_by_model": "small", "dropped_messages": 0}
+    end = chunk("small", "", usage={"completion_tokens": 1, "x_coeld": ours}) + "data: [DONE]\n\n"
+    streams = [chunk("large", "Once"), chunk("small", " more") + end, chunk("small", "Anew") + end]
+    page.route("**/chat/completions", lambda route: route.fulfill(body=streams.pop(0)))
+    ask(page, "Hello")
+    wait_for(page, ANSWERED)
+    assert last_message(page)["content"] == "Anew"
+    assert "small, 1 tokens" in page.text_content(".reply")
+
+
 def test_an_outdated_address_is_not_contacted(pair: Pair, page: Page) -> None:
     """Another machine may have that address by now, and would get the page's key."""
     ask(page, "Hm ponder")

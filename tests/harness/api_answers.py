@@ -37,6 +37,9 @@ class Models:
     def aliases(self) -> dict[str, str]:
         return {}
 
+    def choice(self, _: str) -> None:
+        return None
+
     async def generate(self, *_: Any) -> AsyncIterator[AnswerEvent]:
         for one in self._says:
             if isinstance(one, Exception):

@@ -14,7 +14,7 @@ from coeld.sizing.lot_sets import LotForm
 from coeld.swarm import events
 from coeld.swarm.sim.device import SimDevice, Spec
 from coeld.swarm.sim.world import PROBE_S, World
-from coeld.swarm.update.residency import sized
+from coeld.swarm.update.selection import sized
 
 OPEN_S = 0.5
 LOT_BYTES = 10_000_000
@@ -52,8 +52,15 @@ class DemandWorld(World):
     """The first device has all models installed, and the first model is its default."""
 
     def __init__(
-        self, seed: int, budgets_mb: Sequence[int], *models: ModelDemand, idle_s: float = 0.0
+        self,
+        seed: int,
+        budgets_mb: Sequence[int],
+        *models: ModelDemand,
+        idle_s: float = 0.0,
+        alias: str = "",
     ) -> None:
+        """With `alias`, all devices have that as their default, with the models as its targets."""
+        self.alias = alias
         specs = [Spec(mb * 1_000_000) for mb in budgets_mb]
         super().__init__(seed, specs, config=NodeConfig(idle_s=idle_s))
         self.introductions = len(budgets_mb) - 1
@@ -65,6 +72,8 @@ class DemandWorld(World):
         """On the first device."""
         self.all = [*self.devices.values()]
         self.stores = {device.id: {} for device in self.all} | {self.all[0].id: dict(self.demands)}
+        if alias:
+            self.stores = {device.id: dict(self.demands) for device in self.all}
         self._numbers = itertools.count()
         self.start_all()
         self.run(15)
@@ -72,12 +81,17 @@ class DemandWorld(World):
     def start_engine(self, device: SimDevice, life: int) -> None:
         self.held[device.id] = {}
         self.feed(device, events.EngineStarted(None, f"{device.id}.local", 9000))
+        if self.alias:
+            aliases = {self.alias: tuple(self.demands)}
+            self.feed(device, events.SharedTableChanged(fallback_aliases=aliases))
         self._list(device)
 
     def _list(self, device: SimDevice) -> None:
         store = self.stores[device.id]
         default = next(iter(store), "") if device is self.all[0] else ""
-        self.feed(device, events.StoreListed(tuple(map(sized, store.values())), default))
+        self.feed(
+            device, events.StoreListed(tuple(map(sized, store.values())), self.alias or default)
+        )
 
     def open_models(self) -> set[str]:
         """They must be the same on all devices."""
@@ -93,6 +107,9 @@ class DemandWorld(World):
         then: Callable[[], None] = lambda: None,
     ) -> Request:
         number, device = next(self._numbers), self.all[at]
+        if name == self.alias:
+            name = device.node.residency.target(name)
+            self.feed(device, events.AliasRequested(self.alias, keep_alive_s))
         request = self.requests[number] = Request(device, name, answer_s, self.now, then)
         if device.node is not None:  # as the agent does
             for outcome in device.node.admit(

@@ -10,7 +10,8 @@ import re
 import secrets
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -37,6 +38,7 @@ from coeld.agent.api.server.gate import RESTRICTED, TENANT
 from coeld.agent.api.server.sockets import origin_of
 from coeld.agent.api.streaming import STREAMED, KeepAliveResponse
 from coeld.agent.catalogue.models import Models
+from coeld.agent.catalogue.target_choice import Answers, TargetChoice
 from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.agent.support.tasks import run_until
 from coeld.errors import BadRequest, CoeldError, Overloaded
@@ -69,7 +71,6 @@ class RequestContext(NamedTuple):
 Work = Coroutine[Any, Any, Response]
 Handler = Callable[[bytes, RequestContext], Work]
 MakeExchange = Callable[[bytes, RequestContext], Awaitable[Exchange]]
-Answers = AsyncGenerator[AnswerEvent | None, None]
 
 
 class Answering:
@@ -122,18 +123,25 @@ class Answering:
 
     async def _respond(self, exchange: Exchange, context: RequestContext) -> Response:
         """Return the answer, or the beginning of its stream. Raises CoeldError."""
-        asked = exchange.parsed
+        asked, keep_alive_s = exchange.parsed, exchange.keep_alive_s
         find = self._models.find_chat if asked.asks else self._models.find
         model = await find(asked.model)
-        asks = exchange.asks = for_model(asked, model, self._models, context)
+        choice = self._models.choice(asked.model)
+        if choice is None:
+            exchange.asks = for_model(asked, model, self._models, context)
         self.names.add(asked.model, model)
         exchange.begin(secrets.token_hex(12), time.time(), model.name)
         self.counters["requests"] += 1
         if not asked.asks:
-            await self._queue.keep(model, exchange.keep_alive_s, context.may_manage)
+            if choice:
+                choice.activate(keep_alive_s)
+            await self._queue.keep(model, keep_alive_s, context.may_manage)
             self.counters["completed"] += 1
             return JSONResponse(exchange.whole())
-        events = self._queue.generate(model.name, asks, exchange.keep_alive_s)
+        if choice:
+            events = choice.generate(partial(self._start, exchange, context, choice), keep_alive_s)
+        else:
+            events = self._queue.generate(model.name, exchange.asks, keep_alive_s)
         events = _limited(events, AnswerSize(exchange), context.reserve_answer)
         if asked.stream:
             try:
@@ -148,6 +156,20 @@ class Answering:
                     exchange.take(event)
         self.counters["completed"] += 1
         return JSONResponse(exchange.whole())
+
+    def _start(
+        self, exchange: Exchange, context: RequestContext, choice: TargetChoice, model: Installed
+    ) -> Answers:
+        """Ask one target of an alias. Ollama's `context` consists of token ids, so only the first
+        target takes and returns it. Raises BadRequest."""
+        asks = for_model(exchange.parsed, model, self._models, context)
+        if model.name != choice.targets[0]:
+            if asks[0].context:
+                raise BadRequest("context has another model's tokens. Use /api/chat.", "context")
+            asks = tuple(replace(ask, context=None) for ask in asks)
+        exchange.asks = asks
+        exchange.change_model(model.name)
+        return self._queue.generate(model.name, asks, exchange.keep_alive_s)
 
     async def _chunks(
         self, exchange: Exchange, first: AnswerEvent | None, rest: Answers

@@ -22,7 +22,7 @@ class Exchange(ABC):
     """A stream ends with the whole answer, so all of it stays in memory."""
     parsed: ParsedBody
     asks: tuple[GenerationRequest, ...] = ()
-    """From `begin` on, these are the parsed requests with the defaults of their alias."""
+    """From the first event on, these are the parsed requests with the defaults of their alias."""
     recalled_bytes = 0
     """The request refers to stored messages of this size, beside its body."""
     keep_alive_s: float | None = None
@@ -31,6 +31,10 @@ class Exchange(ABC):
     @abstractmethod
     def begin(self, ident: str, now_s: float, model: str) -> None:
         """`model` is going to answer."""
+
+    @abstractmethod
+    def change_model(self, model: str) -> None:
+        """Another model is going to answer. There has been no output yet."""
 
     @abstractmethod
     def take(self, event: AnswerEvent) -> bytes:

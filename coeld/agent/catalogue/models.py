@@ -7,11 +7,13 @@ import asyncio
 import math
 import shlex
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final
 
 from msgspec import structs
 
+from coeld.agent.catalogue.target_choice import TargetChoice
 from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.repair.replication import Replication
@@ -41,12 +43,13 @@ from coeld.swarm.events import (
     UnloadRequested,
 )
 from coeld.swarm.node import Node
-from coeld.swarm.update.aliases import defaults_of, next_entry, targets
+from coeld.swarm.update.aliases import defaults_of, next_entry, targets, with_fallbacks
 from coeld.swarm.update.conflicts import conflicts, loses_name
 from coeld.swarm.update.deletions import is_deleted, pending_deletions, with_deletion, with_done
 from coeld.swarm.update.installs import pending
+from coeld.swarm.update.selection import missing_bytes
 from coeld.wire.defaults import NO_DEFAULTS, Defaults
-from coeld.wire.demand import Installed
+from coeld.wire.demand import Aliases, Installed
 from coeld.wire.records import DeviceRecord
 from coeld.wire.status import ModelStatus
 
@@ -78,6 +81,7 @@ class Models:
         self._memory_bytes = read_memory().total_bytes
         self._holders: dict[str, tuple[Installed, DeviceRecord]] = {}
         """This maps each name to a device that has it, or to the last one that had it."""
+        self.fallbacks_used = Counter[str]()
         self._replica = replica
         replica.on_change = self._table_changed
         self._table_changed()
@@ -87,7 +91,10 @@ class Models:
         await self.library.run(self._after_scan)
 
     def _table_changed(self) -> None:
-        self._emit(SharedTableChanged(self._replica.digest, pending_deletions(self._replica.table)))
+        table, digest = self._replica.table, self._replica.digest
+        self._emit(
+            SharedTableChanged(digest, pending_deletions(table), with_fallbacks(table.aliases))
+        )
         self.library.wake()
 
     async def _after_scan(self) -> None:
@@ -117,6 +124,8 @@ class Models:
     @property
     def default(self) -> str:
         """Name the model for requests without one. A device that has none takes the swarm's."""
+        if alias := self._residency.fallbacks.default_alias:
+            return self._residency.target(alias)
         return self.library.listed.default or next(iter(self._residency.residents), "")
 
     def listing(self) -> list[Installed]:
@@ -129,8 +138,24 @@ class Models:
         return [*models.values(), *aliased]
 
     def aliases(self) -> dict[str, str]:
-        """Map each alias to the name of its model."""
-        return targets(self._replica.table.aliases, {model.name for model in self.installed()})
+        """Map each alias to the name of the model that answers for it now."""
+        names, residency = {model.name for model in self.installed()}, self._residency
+        chosen = {alias: residency.target(alias) for alias in residency.fallbacks.aliases}
+        found = targets(self._replica.table.aliases, names)
+        return found | {alias: chosen[alias] for alias in found if chosen.get(alias) in names}
+
+    def alias_entries(self) -> Aliases:
+        """Return the stored entries, without those whose name a model has taken."""
+        named = self.aliases()
+        return tuple(a for a in self._replica.table.aliases if a.name in (a.target, *named))
+
+    def choice(self, wanted: str | None) -> TargetChoice | None:
+        """Begin to choose a model, if this name is an alias with fallbacks."""
+        fallbacks = self._residency.fallbacks
+        alias = alias_name(wanted) if wanted else fallbacks.default_alias
+        if alias not in fallbacks.aliases:
+            return None
+        return TargetChoice(alias, self._residency, self._emit, self.fallbacks_used)
 
     def defaults(self, wanted: str | None, model: Installed) -> Defaults:
         """Return the defaults for a request that has found `model` by the name `wanted`."""
@@ -215,7 +240,10 @@ class Models:
         advice = f"Name one of: {', '.join(names)}." if names else install
         if not wanted and len(names) > 1:  # their results cannot be compared
             raise BadRequest(f"model is missing. {advice}", "model")
-        found = await self.find(wanted or "".join(names))
+        wanted = wanted or "".join(names)
+        if choice := self.choice(wanted):  # the results of different models do not mix
+            wanted = choice.targets[0]
+        found = await self.find(wanted)
         if (found.kind == "reranker") != (kind == "reranker"):
             needed = "a reranker" if kind == "reranker" else "an embedding model"
             raise BadRequest(f"{found.name} is not {needed}. {advice}", "model")
@@ -367,6 +395,7 @@ class Models:
                     waiting=len(use.waiting) if use else 0,
                     conflicts=sorted(name for name in kept if kept[name] == model.name),
                     aliases=[name for name in aliases if aliases[name] == model.name],
+                    missing_bytes=missing_bytes(model, records),
                 )
             )
         return rows

@@ -113,6 +113,7 @@ export async function* watchedStream(path, body, signal) {
   } catch (error) {
     throw error instanceof Refusal ? error : new Lost(nameOf(one.node));
   } finally {
+    abort();
     streams.delete(one);
     signal.removeEventListener("abort", abort);
   }

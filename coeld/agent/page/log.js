@@ -116,8 +116,8 @@ function update(node, message, last, busy, again) {
   ]).filter(Boolean));
 }
 
-function told({ tokens, speed, forgotten, omitted, cut, repeats, budgetReached, notice }, unformatted) {
-  const parts = [];
+function told({ answeredBy, tokens, speed, forgotten, omitted, cut, repeats, budgetReached, notice }, unformatted) {
+  const parts = answeredBy ? [answeredBy] : [];
   if (tokens) parts.push(`${tokens} tokens${notice ? " after the interruption" : ""}`);
   if (speed) parts.push(`${speed.toFixed(1)} a second`);
   if (forgotten) parts.push(`without the oldest ${forgotten} messages: the context is full`);

@@ -50,15 +50,21 @@ export async function answer(chat, model, changed, previous) {
 /** Ask until the answer is complete, for as long as the swarm may recover. */
 async function insist(body, reply, signal, changed) {
   const earlier = body.messages.filter((one) => one.role !== "system").length - 1; // an alias may add its own
-  let endsAt = 0, interruptions = 0, interruptedAt = "";
-  for (;;) {
+  let endsAt = 0, interruptions = 0, interruptedAt = "", writer;
+  attempts: for (;;) {
     const device = deviceName();
     let begun = false, finished = false;
     try {
       for await (const chunk of watchedStream("v1/chat/completions", continuing(body, reply), signal)) {
         const { delta, finish_reason: reason } = chunk?.choices[0] ?? {};
+        const isOutput = reason || delta?.content || delta?.reasoning_content;
+        if (isOutput && (writer ??= chunk.model) !== chunk.model) { // a fallback starts over: no answer mixes two models
+          Object.assign(reply, { content: "", reasoning: undefined, notice: undefined });
+          [writer, interruptedAt] = [undefined, ""];
+          continue attempts;
+        }
         finished ||= Boolean(reason);
-        begun ||= Boolean(reason || chunk?.prompt_progress || delta?.content || delta?.reasoning_content);
+        begun ||= Boolean(isOutput || chunk?.prompt_progress);
         if (begun) delete reply.waiting;
         else if (!delta?.role) reply.waiting = `${body.model ?? "the model"} is being loaded, or is busy with other requests.`;
         if (begun && interruptedAt) reply.notice = notice(interruptedAt, device);
@@ -99,6 +105,7 @@ function take(chunk, reply, earlierMessages) {
   if (chunk.usage) {
     reply.tokens = chunk.usage.completion_tokens;
     reply.speed = chunk.usage.x_coeld.decode_tokens_per_s;
+    reply.answeredBy = chunk.usage.x_coeld.answered_by_model;
     reply.repeats = chunk.usage.x_coeld.repeats || undefined;
     reply.budgetReached = chunk.usage.x_coeld.reasoning_budget_reached;
     reply.omitted = chunk.usage.x_coeld.omitted_attachments;

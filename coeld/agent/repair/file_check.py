@@ -37,6 +37,7 @@ STATE_FILES: Final = {
     "first-install": "Delete it: the models in model.install are then installed if missing.",
     "access.json": REBUILT,
     "deletions.json": REBUILT,
+    "fallbacks.json": REBUILT,
     "members.json": REBUILT,
     "order": REBUILT,
     "calibration.json": REBUILT,

@@ -1,7 +1,7 @@
 """Fetches from other devices what no open chat model asks for (coeld.agent.weights.sync).
 
-That is a copy of every embedding model and reranker, so that they survive any device; manifests
-that are damaged here; and the damaged weights of models that are closed.
+That is a copy of every embedding model, reranker and fallback of an alias, so that they survive any
+device; manifests that are damaged here; and the damaged weights of models that are closed.
 """
 
 import asyncio
@@ -13,6 +13,7 @@ from typing import Final
 
 from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.repair.file_check import Damage
+from coeld.agent.support.http_client import HttpPeer
 from coeld.agent.support.tasks import aligned_delay_s
 from coeld.agent.weights.adoption import adopt
 from coeld.agent.weights.exchange import fetch, fetch_manifest, lacking
@@ -46,6 +47,8 @@ class Replication:
         self.damaged_manifests: set[str] = set()
         self._missing: dict[str, tuple[Release, list[BlobRef]]] = {}
         """Lists, by model, the files that were deleted as damaged and have not come back."""
+        self._copied: set[Release] = set()
+        """These fallbacks were found to be complete here."""
         self._noting = asyncio.Lock()
         self._retry_at_s: dict[str, float] = {}
         """Has an entry for each model whose last step failed."""
@@ -108,6 +111,31 @@ class Replication:
         elif own and name in self._missing and name not in self._node.residency.residents:
             await self._fetch(own, self._missing[name][1])
             log.info("the damaged files of %s were fetched again", name)
+        elif self._is_closed_fallback(served) and not (own and served.release in self._copied):
+            await self._copy_fallback(served)
+
+    def _is_closed_fallback(self, model: Installed) -> bool:
+        residency, name = self._node.residency, model.name
+        is_fallback = any(name in targets[1:] for targets in residency.fallbacks.aliases.values())
+        return is_fallback and not model.dimensions and name not in residency.residents
+
+    async def _copy_fallback(self, served: Installed) -> None:
+        """Fetches all weights, and then installs the model. If it opens, its slot takes over."""
+        if not (holders := self._transfers.holders(served)):
+            return
+        store, manifest = self._library.store_view(), await self._manifest(served, holders)
+        refs = await asyncio.to_thread(lacking, store, files_of(store, manifest)[1])
+        if refs:
+            await self._require_room(sum(ref.bytes for ref in refs))
+
+        def is_unwanted() -> bool:
+            return not (self._is_served(served) and self._is_closed_fallback(served))
+
+        await fetch(store, refs, holders, self._transfers.incoming, is_unwanted)
+        if not is_unwanted():
+            await asyncio.to_thread(adopt, store, manifest)
+            await self._library.scan()
+            self._copied.add(served.release)
 
     async def _wants_copy(self, served: Installed) -> bool:
         if own := self._own(served.name):  # the library first renames one that is in conflict
@@ -120,16 +148,12 @@ class Replication:
         name, holders = served.name, self._transfers.holders(served)
         if not holders:
             return
-        await self._require_room(served)
-        parse: Callable[[bytes], AnyManifest]
-        parse = parse_encoder_manifest if served.dimensions else parse_manifest
-        manifest = await fetch_manifest(served.release.model, holders, name, parse)
-        if (manifest.name, manifest.release) != (name, served.release):
-            raise FetchFailed(f"what other devices list as {name} is another model")
+        is_new = not self._own(name) and name not in self.damaged_manifests
+        await self._require_room(served.disk_bytes if is_new else 0)
+        manifest = await self._manifest(served, holders)
         if served.dimensions:
             await self._fetch(served, files_of(self._library.store_view(), manifest)[1])
-        current = self._node.residency.models.get(name)
-        if current is None or current.release != served.release:  # removed or updated meanwhile
+        if not self._is_served(served):  # removed or updated meanwhile
             return
         await asyncio.to_thread(adopt, self._library.store_view(), manifest)
         self.damaged_manifests.discard(name)
@@ -139,13 +163,24 @@ class Replication:
                 slot.emit(VersionReplaced(served.release.model))
         await self._library.scan()
 
-    async def _require_room(self, model: Installed) -> None:
+    async def _manifest(self, model: Installed, holders: Sequence[HttpPeer]) -> AnyManifest:
+        parse: Callable[[bytes], AnyManifest]
+        parse = parse_encoder_manifest if model.dimensions else parse_manifest
+        manifest = await fetch_manifest(model.release.model, holders, model.name, parse)
+        if (manifest.name, manifest.release) != (model.name, model.release):
+            raise FetchFailed(f"what other devices list as {model.name} is another model")
+        return manifest
+
+    def _is_served(self, model: Installed) -> bool:
+        current = self._node.residency.models.get(model.name)
+        return current is not None and current.release == model.release
+
+    async def _require_room(self, size_bytes: int) -> None:
         """Raises ModelError before a download that could not be saved."""
         if await asyncio.to_thread(is_read_only, self._library.root):
             raise ModelError("the store is read-only.")
-        is_new = not self._own(model.name) and model.name not in self.damaged_manifests
-        if is_new and model.disk_bytes > await self._transfers.room_bytes():
-            size = size_text(model.disk_bytes)
+        if size_bytes and size_bytes > await self._transfers.room_bytes():
+            size = size_text(size_bytes)
             raise DiskFull(f"{size} do not fit within device.disk_mb and device.disk_free_mb.")
 
     async def _fetch(self, model: Installed, refs: Sequence[BlobRef]) -> None:

@@ -2,6 +2,9 @@
 
 Commands and the daemon both change it. They lock the store's folder for that, and not the store,
 whose lock an import holds for hours.
+
+Version 0.4.0 drops all fallbacks when it writes the file. So `fallbacks.json` repeats the entries
+that have some, and restores them to those that are otherwise unchanged.
 """
 
 import fcntl
@@ -22,6 +25,7 @@ from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Alias, Aliases
 
 FILE: Final = "aliases.json"
+FALLBACKS_FILE: Final = "fallbacks.json"
 BEFORE_JOIN_SUFFIX: Final = ".before-join"
 
 
@@ -62,7 +66,7 @@ def read_aliases(store: Store) -> Aliases:
     """Raises ModelError."""
     path = store.root / FILE
     try:
-        return parse(with_edits(state_files.choose(path, parse)).content)
+        return _restored(store, parse(with_edits(state_files.choose(path, parse)).content))
     except (FileNotFoundError, NotADirectoryError):
         return ()
     except state_files.DamagedFile as exc:
@@ -77,6 +81,15 @@ def read_aliases(store: Store) -> Aliases:
             f"{path} is damaged, or from a newer version of coeld ({exc}). Correct it, or "
             "install that version again."
         ) from exc
+
+
+def _restored(store: Store, entries: Aliases) -> Aliases:
+    try:
+        copies = parse(state_files.read(store.root / FALLBACKS_FILE, parse))
+    except (OSError, ValueError):
+        return entries
+    whole = {each._replace(defaults=each.defaults.without(["fallbacks"])): each for each in copies}
+    return tuple(whole.get(each, each) for each in entries)
 
 
 def add_aliases(store: Store, entries: Iterable[Alias]) -> None:
@@ -104,6 +117,10 @@ def yield_to_swarm(store: Store, swarms: Aliases) -> tuple[Aliases, list[str]]:
 
 def _write(store: Store, entries: Aliases) -> None:
     state_files.write(store.root / FILE, msgspec.json.encode(_Stored(entries)), 0o644)
+    if copies := tuple(each for each in entries if each.defaults.fallbacks):
+        state_files.write(store.root / FALLBACKS_FILE, msgspec.json.encode(_Stored(copies)), 0o644)
+    elif (store.root / FALLBACKS_FILE).exists():
+        state_files.remove(store.root / FALLBACKS_FILE)
 
 
 @contextmanager

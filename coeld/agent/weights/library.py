@@ -30,7 +30,8 @@ from coeld.store.manifest import Manifest
 from coeld.store.staging import running_imports
 from coeld.store.store import Store
 from coeld.swarm.events import Event, StoreListed
-from coeld.swarm.update.residency import sized
+from coeld.swarm.update.aliases import with_fallbacks
+from coeld.swarm.update.selection import sized
 from coeld.wire.demand import LABEL_CHARS_MAX, Alias, Aliases, Installed
 
 SCAN_S: Final = 2.0
@@ -193,6 +194,8 @@ class Library:
             plain, named = model_name(wanted), {alias.name: alias.target for alias in aliases}
             if plain in models:
                 return plain
+            if alias_name(wanted) in with_fallbacks(aliases):
+                return alias_name(wanted)
             return named.get(alias_name(wanted)) or installed_name(wanted) or plain
         return kept or min(damaged, key=damaged.__getitem__, default="")
 
@@ -279,7 +282,6 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
         quantization=quantization(manifest),
         family=manifest.shape.family[:LABEL_CHARS_MAX],
         licence=manifest.licence[:LABEL_CHARS_MAX],
-        hidden=manifest.shape.hidden,
         has_draft_head=manifest.draft_head is not None,
         replaces=manifest.replaces,
     )

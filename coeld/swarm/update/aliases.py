@@ -4,11 +4,13 @@ A removed alias stays as an entry without a target, so that a device which was o
 it back.
 """
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from coeld.errors import BadRequest
-from coeld.wire.defaults import NO_DEFAULTS, Defaults
+from coeld.wire.defaults import FALLBACKS_MAX, NO_DEFAULTS, Defaults
 from coeld.wire.demand import COUNTER_MAX, MODELS_MAX, Alias, Aliases
 
 DEFAULTS_BYTES_MAX: Final = 1 << 20
@@ -24,15 +26,33 @@ def merged(*lists: Iterable[Alias]) -> Aliases:
 
 
 def targets(aliases: Iterable[Alias], models: Container[str]) -> dict[str, str]:
-    """Map each alias of one of `models` to that model. A model's own name goes before an alias."""
-    return {a.name: a.target for a in aliases if a.target in models and a.name not in models}
+    """Map each alias to its first target among `models`. A model's own name goes before an alias."""
+    found = {a.name: [name for name in a.targets if name in models] for a in aliases}
+    return {name: names[0] for name, names in found.items() if names and name not in models}
+
+
+def with_fallbacks(aliases: Iterable[Alias]) -> dict[str, tuple[str, ...]]:
+    """Map each alias that has fallbacks to all its targets."""
+    return {a.name: a.targets for a in aliases if a.targets[1:] and a.name not in a.targets}
 
 
 def defaults_of(aliases: Iterable[Alias], name: str, model: str) -> Defaults:
     """Return the defaults for a request that reached `model` by `name`: those of that alias, or
-    else the model's own."""
-    found = {alias.name: alias.defaults for alias in aliases if alias.target == model}
-    return found.get(name, found.get(model, NO_DEFAULTS))
+    else the model's own. An alias with fallbacks adds its defaults to the model's."""
+    found = {alias.name: alias.defaults for alias in aliases if model in alias.targets}
+    own = found.get(model, NO_DEFAULTS)
+    defaults = found.get(name, own)
+    if not defaults.fallbacks:
+        return defaults
+    return replace(own, **{key: getattr(defaults, key) for key in defaults.given()})
+
+
+def inherited(aliases: Aliases, source: str, model: str) -> tuple[str, Defaults]:
+    """Return the target and the defaults of a copy of `source`, which stands for `model` now."""
+    for alias in aliases:
+        if alias.name == source != model and model in alias.targets:
+            return alias.target, alias.defaults
+    return model, defaults_of(aliases, model, model)
 
 
 def next_entry(
@@ -40,6 +60,8 @@ def next_entry(
 ) -> Alias:
     """Return the entry that sets an alias, or with an empty target removes it. Raises
     BadRequest."""
+    if defaults.fallbacks:
+        _check_targets(name, (target, *defaults.fallbacks))
     if target and sum(bool(a.target) and a.name != name for a in aliases) >= MODELS_MAX:
         raise BadRequest(f"There are {MODELS_MAX} aliases already: remove one first.")
     others = sum(len(alias.defaults.encoded()) for alias in aliases if alias.name != name)
@@ -49,6 +71,18 @@ def next_entry(
             "with a long system prompt first."
         )
     return Alias(name, _next_ticket(aliases), target, defaults, label)
+
+
+def _check_targets(name: str, models: Sequence[str]) -> None:
+    if name in models:
+        raise BadRequest(
+            f"{name} is a model, and a request that names it never gets another. Give the alias "
+            "with fallbacks a name of its own."
+        )
+    if twice := [model for model in models if models.count(model) > 1]:
+        raise BadRequest(f"The fallbacks form a cycle: {twice[0]} comes twice. Name it only once.")
+    if len(models) > 1 + FALLBACKS_MAX:
+        raise BadRequest(f"An alias can have {FALLBACKS_MAX} fallbacks: leave some out.")
 
 
 def after_edit(before: Aliases, edited: Aliases) -> Aliases:
@@ -85,10 +119,17 @@ def check_defaults(defaults: Defaults, model: str, is_chat: bool) -> None:
         )
 
 
-def check_unaliased(model: str, aliases: dict[str, str], otherwise: str = "") -> None:
+def check_unaliased(model: str, aliases: Iterable[Alias], otherwise: str = "") -> None:
     """Raise BadRequest if removing a model would break an alias. In Ollama, copying a model and
     then removing it is a rename, and loses nothing."""
-    if names := sorted(name for name, target in aliases.items() if target == model):
+    users = [alias for alias in aliases if model in alias.targets and alias.name != model]
+    if names := sorted(with_fallbacks(users)):
+        raise BadRequest(
+            f"The alias {', '.join(names)} needs {model} as a target. Remove the alias or repeat "
+            f"its `coeld model cp` without this model first{otherwise}.",
+            "model",
+        )
+    if names := sorted(alias.name for alias in users):
         raise BadRequest(
             f"{model} is also served as {', '.join(names)}. An alias is no copy: removing the "
             f"model would end it too. Remove the alias first{otherwise}.",

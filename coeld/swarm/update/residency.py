@@ -14,12 +14,12 @@ A device stops wanting a model, even its default, when the owner unloads it at a
 the idle time. The next request opens it again.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from coeld.sizing.facts import ModelDemand
 from coeld.swarm.events import (
+    AliasRequested,
     AssignSlot,
     BeginRequest,
     DeleteModel,
@@ -35,6 +35,15 @@ from coeld.swarm.events import (
 )
 from coeld.swarm.update.conflicts import served_models
 from coeld.swarm.update.deletions import is_deleted
+from coeld.swarm.update.fallbacks import Fallbacks
+from coeld.swarm.update.selection import (
+    Models,
+    fit_together,
+    missing_bytes,
+    select,
+    shares,
+    want_order,
+)
 from coeld.swarm.update.unloading import UnloadOrders
 from coeld.wire.copying import updated
 from coeld.wire.demand import (
@@ -44,7 +53,6 @@ from coeld.wire.demand import (
     Install,
     Installed,
     Priority,
-    Release,
     Want,
 )
 from coeld.wire.records import DeviceRecord
@@ -58,70 +66,6 @@ TURN_S: Final = 10.0, 300.0
 """A turn stays within these limits."""
 PAUSE_S: Final = 1.0, 15.0
 """A turn ends early after a pause between requests as long as the load time, within these."""
-
-Models = Mapping[str, Installed]
-
-
-def sized(demand: ModelDemand) -> Installed:
-    """Describe a chat model by the sizes that decide whether it fits."""
-    lots = demand.layers * demand.experts
-    return Installed(
-        demand.name,
-        Release(demand.version, demand.model),
-        trunk_bytes=demand.trunk_bytes,
-        lots_bytes=lots * demand.lot_bytes,
-        least_bytes=lots * (demand.requantized_lot_bytes or demand.lot_bytes),
-        offloaded_bytes=lots * demand.carried_bytes + demand.pool_bytes_min,
-        slack_bytes=demand.lot_bytes + demand.slack_bytes,
-    )
-
-
-def missing_bytes(model: Installed, records: Collection[DeviceRecord]) -> int:
-    """Return the memory that the swarm lacks for this model, even if no other is open."""
-    needed = model.lots_bytes if any(r.requantize_off for r in records) else model.least_bytes
-    if any(record.offload_bytes for record in records):
-        needed = min(needed, model.offloaded_bytes)
-    room = sum(max(0, record.memory_budget_bytes - model.trunk_bytes) for record in records)
-    return max(0, needed - room)
-
-
-def fit_together(models: Collection[Installed], budgets: Iterable[int]) -> bool:
-    """Whether all fit as they are stored. One model alone always counts as fitting."""
-    room = sum(max(0, budget - sum(map(_fixed_bytes, models))) for budget in budgets)
-    fitting = len(models) <= SLOTS_MAX and sum(model.lots_bytes for model in models) <= room
-    return fitting or len(models) <= 1
-
-
-def shares(models: Sequence[Installed], budget_bytes: int) -> list[int]:
-    """Divide a device's budget so that every model gets the same fraction of its size."""
-    room, total = budget_bytes - sum(map(_fixed_bytes, models)), sum(m.lots_bytes for m in models)
-    if room <= 0:
-        return [budget_bytes // len(models) for _ in models]
-    return [_fixed_bytes(model) + room * model.lots_bytes // max(1, total) for model in models]
-
-
-def _fixed_bytes(model: Installed) -> int:
-    return model.trunk_bytes + model.slack_bytes
-
-
-def select(wants: Iterable[Want], models: Models, budgets: Collection[int]) -> list[str]:
-    """List the models that should be open, the most wanted first. An IDLE one stays only if every
-    device could hold all of them whole: otherwise it would cost the others replicas or speed."""
-    best: dict[str, Want] = {}
-    for want in sorted(wants, key=_rank):
-        if want.name in models and not models[want.name].dimensions:
-            best.setdefault(want.name, want)
-    chosen: list[Installed] = []
-    for name, want in best.items():
-        room = [min(budgets)] if want.priority is Priority.IDLE else budgets
-        if fit_together([*chosen, models[name]], room):
-            chosen.append(models[name])
-    return [model.name for model in chosen]
-
-
-def _rank(want: Want) -> tuple[int, int, str]:
-    order = want.ticket if want.priority is Priority.QUEUED else -want.ticket
-    return -want.priority, order, want.name
 
 
 @dataclass(slots=True)
@@ -162,7 +106,7 @@ class Resident:
 class Residency:
     """Decides for this device. After `step`, `advertised` updates its record."""
 
-    def __init__(self, idle_s: float = NEVER) -> None:
+    def __init__(self, fallbacks: Fallbacks, idle_s: float = NEVER) -> None:
         """No model is wanted for longer than `idle_s` without a request."""
         self._idle_s = idle_s
         self._orders = UnloadOrders()
@@ -171,8 +115,8 @@ class Residency:
         """This holds the newest version of each model that a device has and is not to delete."""
         self.residents: dict[str, Resident] = {}
         self.uses: dict[str, Use] = {}
-        self.unloaded = ""
-        """This names the default model if it is to stay closed until the next request for it."""
+        self.fallbacks = fallbacks
+        self._unloaded = ""
         self._advertised_wants: tuple[Want, ...] = ()
         self.due = NEVER
         """At this time, `step` has something to do even without an event."""
@@ -183,6 +127,20 @@ class Residency:
         """Others use a new installation of these models, so deleting the old one cannot wait."""
         self.to_delete: dict[str, bool] = {}
         """This maps the models to delete from this device to whether that was ordered yet."""
+
+    @property
+    def default(self) -> str:
+        """Return the default model, which for an alias with fallbacks is its best target."""
+        if alias := self.fallbacks.default_alias:
+            return self.fallbacks.ranked(alias)[0]
+        return self.store.default if self.store else ""
+
+    @property
+    def unloaded(self) -> str:
+        """Name the default model if it is to stay closed until the next request for it."""
+        if alias := self.fallbacks.default_alias:
+            return "" if self.fallbacks.is_active(alias) else self.default
+        return self._unloaded
 
     def take(self, event: ModelEvent, now: float) -> None:
         match event:
@@ -197,6 +155,8 @@ class Residency:
                     use.keep_alive_s = keep_alive_s
                 self._unload(name, keep_alive_s == 0)
                 self._orders.withdraw(name)
+            case AliasRequested(name, keep_alive_s):
+                self.fallbacks.set_active(name, keep_alive_s != 0)
             case RequestEnded(request, name) if name in self.uses:
                 use = self.uses[name]
                 use.waiting = [other for other in use.waiting if other != request]
@@ -212,8 +172,10 @@ class Residency:
                 self.table = event
 
     def _unload(self, name: str, unloaded: bool) -> None:
+        if unloaded:
+            self.fallbacks.unload(name)
         if self.store and name == self.store.default:
-            self.unloaded = name if unloaded else ""
+            self._unloaded = name if unloaded else ""
 
     def step(
         self,
@@ -225,8 +187,11 @@ class Residency:
         """Decide, given the `records` of all present devices with this one first. The models in the
         `ready` slots can answer, or are known to lack memory. The `switching` slots change to a new
         version, and begin no requests."""
-        others = records[1:]
+        assert self.store is not None
+        others, aliases = records[1:], self.table.fallback_aliases
         self.models = self._models(records)
+        for name in self.fallbacks.step(aliases, self.store, self.models, records, now):
+            self.uses.get(name, Use()).release()
         idle = [name for name, at in self._idle_at().items() if now >= at]
         for name in (*self._orders.step(others, now), *idle):
             self.take(UnloadRequested(name, default_too=True), now)
@@ -245,6 +210,15 @@ class Residency:
         self._summarize(theirs, now)
         return effects
 
+    def target(self, alias: str, without: Container[str] = ()) -> str:
+        """Return the model that answers for an alias with fallbacks now, or "" if none is left.
+        While the best one loads, that is a usable one which is loaded and stays open."""
+        ranked = [name for name in self.fallbacks.ranked(alias) if name not in without]
+        if ranked and self.is_loading(ranked[0]):
+            loaded = (n for n in ranked if n in self.residents and self.residents[n].loaded)
+            return next(filter(self.fallbacks.is_usable, loaded), ranked[0])
+        return next(iter(ranked), "")
+
     def is_loading(self, name: str) -> bool:
         """Whether its requests wait for nothing but its own loading."""
         return name in self._selected and name in self.residents and not self.residents[name].loaded
@@ -257,12 +231,13 @@ class Residency:
         """Return the rest of a model's idle time, which begins when its requests end."""
         return self._idle_at().get(name, now + self._idle_s) - now
 
-    def shares(self, budget_bytes: int) -> dict[int, int]:
+    def shares(self, records: Sequence[DeviceRecord]) -> dict[int, int]:
         """Divide this device's budget by slot. The result is empty if one model has it all."""
         if len(self.residents) < 2:
             return {}
         residents = self.residents.values()
-        sizes = shares([resident.model for resident in residents], budget_bytes)
+        fallbacks = self.fallbacks.among(self.residents)
+        sizes = shares([resident.model for resident in residents], records, fallbacks)
         return {resident.slot: size for resident, size in zip(residents, sizes, strict=True)}
 
     # Installed models
@@ -377,30 +352,39 @@ class Residency:
         }
 
     def _wants(self, theirs: Sequence[Want], now: float) -> list[Want]:
-        assert self.store is not None
-        contested, found = bool(self._queued(theirs)), []
-        for name in sorted({*self.uses, self.store.default} - {""}):
+        contested, for_aliases = bool(self._queued(theirs)), self.fallbacks.wanted()
+        found = [Want(name, Priority.POSTPONED, 0) for name in self.fallbacks.postponed_here()]
+        for name in sorted({*self.uses, *for_aliases, self.default} - {""}):
             use = self.uses.get(name) or Use()
-            if (priority := self._priority(name, use, contested, now)) is not None:
-                found.append(Want(name, priority, use.ticket))
-        return sorted(found, key=_rank)[:MODELS_MAX]
+            reasons = self._priority(name, use, contested, now), for_aliases.get(name)
+            if priorities := [each for each in reasons if each is not None]:
+                found.append(Want(name, max(priorities), use.ticket))
+        return sorted(found, key=want_order)[:MODELS_MAX]
 
     def _priority(self, name: str, use: Use, contested: bool, now: float) -> Priority | None:
         assert self.store is not None
         if use.queued:
             return Priority.QUEUED
+        is_passed_over = self.fallbacks.is_passed_over(name)
+        if is_passed_over and use.keep_alive_s == 0:
+            return None  # it stays open for its answers, but does not displace its fallback
         if use.running:
             return Priority.BUSY if contested else Priority.WARM
         if name in self.residents and now < use.warm_until:
             return Priority.WARM
-        if name == self.store.default and name != self.unloaded:
+        if name == self.default and name != self.unloaded and not is_passed_over:
             return Priority.DEFAULT if self.store.configured else Priority.IMPLIED
         return Priority.IDLE if name in self.residents and use.keep_alive_s is None else None
 
     def _select(
         self, theirs: Sequence[Want], budgets: Collection[int], ready: Collection[int], now: float
     ) -> None:
-        self._selected = select([*theirs, *self._wants(theirs, now)], self.models, budgets)
+        wants = (
+            want
+            for want in (*theirs, *self._wants(theirs, now))
+            if want.priority >= Priority.WARM or not self.fallbacks.is_postponed(want.name)
+        )
+        self._selected = select(wants, self.models, budgets)
         for name, resident in self.residents.items():
             resident.model = self.models.get(name, resident.model)
             resident.loaded = name in self._selected and (resident.loaded or resident.slot in ready)
@@ -434,10 +418,12 @@ class Residency:
     def _summarize(self, theirs: Sequence[Want], now: float) -> None:
         assert self.store is not None
         wants = self._wants(theirs, now)
-        self.uses = {want.name: self.uses[want.name] for want in wants if want.name in self.uses}
+        wanted = (want.name for want in wants if want.name in self.uses)
+        running = (name for name, use in self.uses.items() if use.running)
+        self.uses = {name: self.uses[name] for name in (*wanted, *running)}
         timers = [use.warm_until for use in self.uses.values()]
         timers += [self._turn_ends(name) for name, use in self.uses.items() if use.queued]
-        timers += [*self._idle_at().values(), self._orders.due]
+        timers += [*self._idle_at().values(), self._orders.due, self.fallbacks.due]
         self.due = min((at for at in timers if at > now), default=NEVER)
         self._advertised_wants = tuple(wants)
 

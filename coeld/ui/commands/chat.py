@@ -148,6 +148,8 @@ def _send_message(
         show(chunks, pieces, arguments.max_tokens, is_json=bool(arguments.format))
         *_, last = seen
         _forget(messages, last["usage"]["x_coeld"]["dropped_messages"])
+        if (model := last["usage"]["x_coeld"].get("answered_by_model")) and not sys.stderr.isatty():
+            print(f"coeld: answered by {model}.", file=sys.stderr)  # a terminal gets statistics
     except KeyboardInterrupt:
         if not pieces:
             print(file=sys.stderr)

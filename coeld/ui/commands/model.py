@@ -9,22 +9,19 @@ from pathlib import Path
 from typing import Any, Final
 
 from coeld.agent.shared_state.alias_file import add_aliases, read_aliases, set_own_defaults
-from coeld.errors import CoeldError, UnknownModel
+from coeld.errors import CoeldError
 from coeld.host.daemon_client import STATUS_S, daemon_status, delete, get_json
 from coeld.importing.install import PARTS, usable_source
 from coeld.importing.install_options import InstallOptions
 from coeld.importing.own_template import OwnTemplate, read_own_template
-from coeld.importing.sources.names import alias_name, find_name, model_name, name_after, parse_alias
+from coeld.importing.sources.names import alias_name, find_name, model_name, name_after
 from coeld.store.damage import installed, needs_repair
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.manifest import Manifest
 from coeld.store.staging import remove_unfinished, unfinished
 from coeld.store.store import Store, size_text
 from coeld.swarm.update.aliases import (
-    check_defaults,
-    check_free,
     check_unaliased,
-    defaults_of,
     next_entry,
     targets,
 )
@@ -32,12 +29,14 @@ from coeld.ui.arguments import store_of, store_option
 from coeld.ui.client import POLL_S, socket_of
 from coeld.ui.models.install import install_with_progress
 from coeld.ui.models.names import stored_name, stored_names
+from coeld.ui.models.new_alias import new_alias
 from coeld.ui.models.precision import (
     add_precision_arguments,
     check_precision_arguments,
     has_precision_arguments,
 )
 from coeld.wire.defaults import NO_DEFAULTS, PARAMETERS
+from coeld.wire.demand import Alias
 from coeld.wire.status import ModelStatus
 
 SOURCES: Final = (
@@ -84,6 +83,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     copy.add_argument("name", metavar="NAME")
     copy.add_argument("alias", metavar="ALIAS", help="the alias, which works on every device")
+    copy.add_argument(
+        "--fallback", action="append", default=[], metavar="NAME",
+        help="answers while the running devices cannot hold the model (repeatable, best first)",
+    )  # fmt: skip
     copy.add_argument("--system", metavar="TEXT", help="the system prompt of requests without one")
     copy.add_argument(
         "--set", type=_parameter, action="append", default=[], metavar="KEY=VALUE",
@@ -224,32 +227,19 @@ def _changed_defaults(args: argparse.Namespace) -> dict[str, Any]:
 
 def _copy(args: argparse.Namespace) -> None:
     store = store_of(args, to_change=True)
-    alias, label = parse_alias(args.alias)
-    rows = _daemons_rows(args, store)
-    names = {*stored_names(store), *rows}
-    name = stored_name(store, args.name, names)
-    if name not in names:
-        raise UnknownModel(
-            f"no model {args.name!r} is installed (installed: {', '.join(sorted(names)) or 'none'})"
-            ". `coeld model list` shows what can be added."
-        )
-    aliases, changes = read_aliases(store), _changed_defaults(args)
-    defaults = defaults_of(aliases, alias_name(args.name), name).updated(changes)
-    check_defaults(
-        defaults, name, name in store.names() or (name in rows and rows[name].kind == "chat")
-    )
-    if not (changes and alias == name):
-        check_free(alias, names)
-    add_aliases(store, [next_entry(aliases, alias, name, defaults, label)])
+    rows, changes = _daemons_rows(args, store), _changed_defaults(args)
+    alias = new_alias(store, rows, args.alias, [args.name, *args.fallback], changes)
+    add_aliases(store, [alias])
     if rows:
         with suppress(
             CoeldError
         ):  # listing makes the daemon scan its store before the next request
             get_json(socket_of(args), "/v1/models", STATUS_S)
-    if alias != name:
-        print(f"{label or alias} is now a second name for {name}")
-    if changes or defaults:
-        print(f"defaults of {label or alias}: {', '.join(defaults.given()) or 'none'}")
+    shown, given = alias.label or alias.name, alias.defaults.given()
+    if alias.name != alias.target:
+        print(f"{shown} is now a second name for {', else '.join(alias.targets)}")
+    if changes or given:
+        print(f"defaults of {shown}: {', '.join(given) or 'none'}")
 
 
 def _remove(args: argparse.Namespace) -> None:
@@ -262,7 +252,8 @@ def _remove(args: argparse.Namespace) -> None:
         add_aliases(store, [next_entry(read_aliases(store), alias, "")])
         print(f"removed the alias {alias}; {aliases[alias]} stays")
     else:
-        _remove_model(args, store, {} if args.force or args.unfinished else aliases)
+        entries = [each for each in read_aliases(store) if each.name in aliases]
+        _remove_model(args, store, [] if args.force or args.unfinished else entries)
 
 
 def _remove_everywhere(args: argparse.Namespace) -> None:
@@ -272,7 +263,7 @@ def _remove_everywhere(args: argparse.Namespace) -> None:
     print(f"removed {args.name} from the swarm; members that are away delete it when they return")
 
 
-def _remove_model(args: argparse.Namespace, store: Store, aliases: dict[str, str]) -> None:
+def _remove_model(args: argparse.Namespace, store: Store, aliases: list[Alias]) -> None:
     remains = unfinished(store)
     args.name = find_name(args.name, remains) or stored_name(store, args.name)
     check_unaliased(args.name, aliases, ", or add --force")

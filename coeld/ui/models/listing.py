@@ -27,7 +27,8 @@ from coeld.ui.models.conflicts import describe, kept_models
 from coeld.ui.models.fitting import hardware
 from coeld.ui.render.columns import COLUMNS, GAP, padded, wrapped
 from coeld.ui.render.plan_summary import FEWER_BITS, file_text, rough_duration
-from coeld.wire.status import DaemonStatus
+from coeld.wire.demand import Alias
+from coeld.wire.status import DaemonStatus, FallbackStatus
 
 Row = dict[str, Any]
 Predict = Callable[[str, ModelDemand | int], Row]
@@ -54,17 +55,18 @@ def list_models(store: Store, args: argparse.Namespace) -> None:
     in_swarm = {model.name for model in swarm_models}
     stored = {alias.name: alias for alias in read_aliases(store)}
     aliases = targets(stored.values(), names | in_swarm)
+    chosen = {each.name: each for each in status.fallbacks} if status else {}
     defaults = {
         n: a.defaults.given()
         for n, a in stored.items()
-        if a.defaults and a.target in names | in_swarm
+        if a.defaults.given() and (names | in_swarm).intersection(a.targets)
     }
     entries = sorted(catalogue(), key=lambda entry: (entry.kind, entry.installed_bytes))
     listing: dict[str, list[Row]] = {
         "installed": installed,
         "unfinished": [{"name": name, "bytes": size} for name, size in unfinished(store).items()],
         "available": [_available(entry, predict) for entry in entries if entry.name not in names],
-        "aliases": [{"name": name, "model": model} for name, model in aliases.items()],
+        "aliases": [_alias(stored[name], chosen.get(name)) for name in aliases],
         "defaults": [{"name": name, **given} for name, given in defaults.items()],
         "conflicts": [{"name": n, "kept_as": k} for k, n in kept_models(store, status).items()],
     }
@@ -73,8 +75,10 @@ def list_models(store: Store, args: argparse.Namespace) -> None:
         return
     shared = {model.name for model in swarm_models if len(model.devices) > 1}
     _print_installed(store, listing["installed"], shared)
-    for name, model in aliases.items():
-        _print_item(f"{stored[name].label or name}  alias of {model}")
+    for alias in map(stored.__getitem__, aliases):
+        _print_item(f"{alias.label or alias.name}  alias of {', else '.join(alias.targets)}")
+        if alias.name in chosen:
+            _print_item(chosen[alias.name].sentence())
     for name, given in defaults.items():
         _print_item(f"{stored[name].label or name}  has defaults: {', '.join(given)}")
     for conflict in listing["conflicts"]:
@@ -82,6 +86,13 @@ def list_models(store: Store, args: argparse.Namespace) -> None:
     _print_unfinished(listing["unfinished"], store_option(args, store))
     _print_available(listing["available"])
     _print_smaller([*installed, *listing["available"]])
+
+
+def _alias(alias: Alias, chosen: FallbackStatus | None) -> Row:
+    row: Row = {"name": alias.name, "model": alias.target}
+    if alias.defaults.fallbacks:
+        row["fallbacks"] = alias.defaults.fallbacks
+    return row | {"answering": chosen.answering, "reason": chosen.reason} if chosen else row
 
 
 def _predictor(config: Config, status: DaemonStatus | None) -> Predict:

@@ -24,6 +24,8 @@ def stats_lines(usage: dict[str, Any], detailed: bool) -> Iterator[str]:
 def _summary(usage: dict[str, Any]) -> str:
     ours = usage.get("x_coeld", {})
     words = [f"{usage['completion_tokens']} tokens"]
+    if model := ours.get("answered_by_model"):
+        words.insert(0, model)
     if speed := ours.get("decode_tokens_per_s"):
         words.append(f"{speed:.1f} tok/s")
     if ours.get("stalls"):

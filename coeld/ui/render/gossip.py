@@ -31,7 +31,10 @@ CLAIMS: Final[dict[MemberState, str]] = {
     "left": "{} has left",
 }
 PRIORITIES: Final = {
+    "postponed": "not yet: its devices come and go",
     "idle": "used earlier",
+    "fallback": "an alias's fallback",
+    "alias": "an alias's best target",
     "implied": "its default",
     "default": "its default",
     "warm": "used lately",

@@ -93,6 +93,8 @@ def _models(status: DaemonStatus) -> Iterator[str]:
     loaded = [one.name for one in status.models if one.state == "open"]
     if others := [name for name in loaded if not model or name != model.name]:
         yield from _wrapped(f"{'also ' if model else ''}loaded: {', '.join(others)}")
+    for alias in status.fallbacks:
+        yield from _wrapped(alias.sentence())
 
 
 def _offloading(status: DaemonStatus) -> str:

@@ -46,6 +46,9 @@ class Messages(Exchange):
             "stop_sequence": None,
         }
 
+    def change_model(self, model: str) -> None:
+        self._message["model"] = model
+
     def take(self, piece: AnswerEvent) -> bytes:
         match piece:
             case Admitted(prompt_tokens=tokens):

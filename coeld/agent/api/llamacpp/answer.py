@@ -42,6 +42,9 @@ class NativeCompletion(Exchange):
         """Collects the output of the current answer, unless it is streamed."""
         self._tokens, self._has_new_line = 0, False
 
+    def change_model(self, model: str) -> None:
+        self._model = model
+
     def take(self, piece: AnswerEvent) -> bytes:
         match piece:
             case Admitted():

@@ -63,6 +63,8 @@ def _local_and_swarm(status: DaemonStatus) -> Iterator[tuple[str, str, Samples]]
         yield "answers_waiting", "Requests queued on this device.", stats.waiting
     ends = [({"end": end}, count) for end, count in status.api.items() if end != "requests"]
     yield "requests_total", "Requests to this device, by outcome.", ends
+    fallbacks = [({"alias": each.name}, each.fallback_answers) for each in status.fallbacks]
+    yield "fallbacks_total", "Requests to this device that a fallback answered.", fallbacks
     if stats:
         yield "prompt_tokens_total", "Prompt tokens received.", stats.asked.prompt_tokens
         yield "tokens_total", "Tokens generated for this device.", stats.asked.tokens

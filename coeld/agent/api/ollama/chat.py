@@ -140,6 +140,9 @@ class Ollama(Exchange):
     def _amend(self, **fields: Any) -> None:
         self.parsed = self.parsed.amended(**fields)
 
+    def change_model(self, model: str) -> None:
+        """As in Ollama, replies keep the name that was asked for."""
+
     def take(self, piece: AnswerEvent) -> bytes:
         if not (self.parsed.stream and isinstance(piece, TextDelta)):
             self._pieces.append(piece)

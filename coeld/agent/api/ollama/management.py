@@ -28,7 +28,7 @@ from coeld.agent.support.tasks import wait_at_most
 from coeld.errors import BadModelFile, BadRequest, ModelError, UnsupportedModel
 from coeld.importing.sources.catalogue import CatalogueEntry, catalogue
 from coeld.importing.sources.names import alias_name, installed_name, parse_alias
-from coeld.swarm.update.aliases import check_defaults, check_free, check_unaliased
+from coeld.swarm.update.aliases import check_defaults, check_free, check_unaliased, inherited
 from coeld.wire.defaults import NO_EFFECT
 from coeld.wire.status import DaemonStatus
 
@@ -148,11 +148,12 @@ class Management:
         await self._models.refresh()
         if not source or (model := self._models.listed(source)) is None:
             raise self._models.unknown(source)
-        defaults = self._models.defaults(source, model).updated(changes)
+        target, defaults = inherited(self._models.alias_entries(), alias_name(source), model.name)
+        defaults = defaults.updated(changes)
         check_defaults(defaults, model.name, model.kind == "chat")
         if not (changes and name == model.name):
             check_free(name, {one.name for one in self._models.installed()})
-        await self._models.set_alias(name, model.name, defaults, label)
+        await self._models.set_alias(name, target, defaults, label)
 
     async def _delete(self, request: Request) -> Response:
         _require_right(request)
@@ -160,10 +161,10 @@ class Management:
             raise BadRequest("model is missing: the name of the model to remove.", "model")
         await self._models.refresh()
         name = alias_name(wanted)
-        if name in (aliases := self._models.aliases()):
+        if name in self._models.aliases():
             await self._models.set_alias(name, "")
         elif found := self._models.listed(wanted):
-            check_unaliased(found.name, aliases)
+            check_unaliased(found.name, self._models.alias_entries())
             await self._models.remove(found.name)
         elif name and name in self._models.library.errors:
             self._models.library.delete(name)

@@ -43,6 +43,9 @@ class Completions(Exchange):
         self._role_sent = False
         self._wants_logprobs = self.parsed.asks[0].logprobs is not None
 
+    def change_model(self, model: str) -> None:
+        self._frame["model"] = model
+
     def take(self, piece: AnswerEvent) -> bytes:
         return b"".join(map(event, self.chunks(piece)))
 
@@ -235,6 +238,7 @@ def omissions(*answers: Done) -> dict[str, Any]:
         "incomplete_call": any(done.incomplete_call for done in answers),
         **{name: True for name in flags if any(getattr(done, name) for done in answers)},
         **{name: value for name in optional if (value := getattr(answers[-1], name))},
+        **({"answered_by_model": model} if (model := answers[-1].answered_by_model) else {}),
     }
 
 

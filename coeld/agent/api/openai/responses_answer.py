@@ -87,6 +87,9 @@ class ResponseBuilder(Exchange):
         self._logprobs: list[dict[str, Any]] = []
         """These have arrived without text."""
 
+    def change_model(self, model: str) -> None:
+        self._response["model"] = model
+
     def take(self, piece: AnswerEvent) -> bytes:
         if isinstance(piece, TextDelta):
             self._logprobs += map(logprob_json, piece.logprobs)

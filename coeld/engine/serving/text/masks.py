@@ -87,7 +87,8 @@ class Masking:
         except ValueError as exc:
             raise BadRequest(
                 "This model's tokenizer supports neither tools nor structured output "
-                f"({cause_of(str(exc))}). Ask without them."
+                f"({cause_of(str(exc))}). Ask without them.",
+                "tools",
             ) from exc
         give_memory_back()  # making the table takes more than twice what it leaves
         self.ends = ends

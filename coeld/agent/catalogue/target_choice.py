@@ -1,0 +1,124 @@
+"""Chooses the model for one request to an alias with fallbacks, until its first token."""
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from coeld.agent.support.tasks import run_until
+from coeld.errors import CoeldError, ContextTooLong, NoModel, Overloaded, RequestError
+from coeld.swarm.events import AliasRequested, Event
+from coeld.swarm.update.residency import Residency
+from coeld.wire.demand import Installed
+from coeld.wire.requests import Admitted, AnswerEvent, Done, PromptProgress
+from coeld.wire.status import FallbackStatus
+
+POLL_S: Final = 0.1
+"""Until its first token, a request checks this often whether its model has lost its devices."""
+MODEL_PARAMS: Final = "messages", "tools", "suffix", "context"
+"""Another model may accept a request that was refused for one of these fields."""
+
+Answers = AsyncGenerator[AnswerEvent | None, None]
+
+
+class TargetChoice:
+    def __init__(
+        self,
+        alias: str,
+        residency: Residency,
+        emit: Callable[[Event], None],
+        fallbacks_used: Counter[str],
+    ) -> None:
+        """`fallbacks_used` counts, by alias, the answers that its first target has not given."""
+        self._fallbacks_used = fallbacks_used
+        self.alias, self._residency, self._emit = alias, residency, emit
+        self._fallbacks = residency.fallbacks
+        self.targets = self._fallbacks.aliases[alias]
+        self._failures: dict[str, CoeldError] = {}
+
+    def activate(self, keep_alive_s: float | None) -> None:
+        """Keep the alias's models open from now on, or with 0 no longer."""
+        self._emit(AliasRequested(self.alias, keep_alive_s))
+
+    async def generate(
+        self, start: Callable[[Installed], Answers], keep_alive_s: float | None
+    ) -> Answers:
+        """Yield the events of `start` for one model. Those that precede the first token may also
+        come from models that were tried before. Raises CoeldError."""
+        name = self._next()  # first, or a closed model would count as loading, and be replaced
+        self.activate(keep_alive_s)
+        while name:
+            is_final = False
+            try:
+                async with contextlib.aclosing(start(self._model(name))) as events:
+                    while not is_final and (
+                        step := await run_until(self._lost(name), _one(events))
+                    ):
+                        is_final = not isinstance(step[0], Admitted | PromptProgress | None)
+                        yield _signed(step[0], name)
+                    if is_final:
+                        self._fallbacks_used[self.alias] += name != self.targets[0]
+                        async for event in events:
+                            yield _signed(event, name)
+                        return
+            except CoeldError as exc:
+                if is_final or not _depends_on_model(exc):
+                    raise
+                self._failures[name] = exc
+            name = self._next()
+        raise self._refusal()
+
+    def _next(self) -> str:
+        if self.alias in self._fallbacks.aliases:
+            return self._residency.target(self.alias, self._failures)
+        return next((name for name in self.targets if name not in self._failures), "")
+
+    def _model(self, name: str) -> Installed:
+        model = self._residency.models.get(name)
+        if model is None or model.kind != "chat":
+            raise NoModel("no running device has it. Wake one, or install it: `coeld model add`.")
+        return model
+
+    async def _lost(self, name: str) -> None:
+        """Return when this model is unusable, and another would be chosen."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            is_chosen = self.alias not in self._fallbacks.aliases or self._next() == name
+            if not (is_chosen or self._fallbacks.is_usable(name)):
+                return
+
+    def _refusal(self) -> CoeldError:
+        """Join the reasons. The request counts as invalid only if every target has found it so."""
+        error = min(self._failures.values(), key=lambda each: isinstance(each, RequestError))
+        reasons = " ".join(f"{name}: {each}" for name, each in self._failures.items())
+        error.args = (f"No target of {self.alias} can take this request. {reasons}",)
+        return error
+
+
+def fallback_status(residency: Residency, fallbacks_used: Counter[str]) -> list[FallbackStatus]:
+    rows = []
+    for alias, targets in residency.fallbacks.aliases.items():
+        answering, why_not = residency.target(alias), residency.fallbacks.why_unusable
+        passed = targets if why_not(answering) else targets[: targets.index(answering)]
+        reasons = [why_not(name) or f"{name} is loading" for name in passed]
+        reason = "; ".join(reasons) or "the running devices hold it"
+        rows.append(FallbackStatus(alias, [*targets], answering, reason, fallbacks_used[alias]))
+    return rows
+
+
+async def _one(events: Answers) -> tuple[AnswerEvent | None]:
+    """Wrap the next event, because `run_until` returns None for a stop."""
+    return (await anext(events),)
+
+
+def _signed(event: AnswerEvent | None, model: str) -> AnswerEvent | None:
+    return replace(event, answered_by_model=model) if isinstance(event, Done) else event
+
+
+def _depends_on_model(error: CoeldError) -> bool:
+    if isinstance(error, RequestError):
+        return isinstance(error, ContextTooLong) or error.param in MODEL_PARAMS
+    return not isinstance(error, Overloaded)

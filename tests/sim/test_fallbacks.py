@@ -1,0 +1,127 @@
+"""A board is always on, a desktop is not, and clients ask for an alias with a fallback."""
+
+import pytest
+
+from coeld.swarm.events import UnloadRequested
+from coeld.swarm.sim.device import SimStalls
+from coeld.swarm.update.fallbacks import LOSSES_MAX, STEADY_S
+from lab.sizes import sized
+from tests.harness.simulated_demand import DemandWorld, model
+
+LARGE, SMALL = model("large", 50), model("small", 10)
+"""2 GB and 400 MB."""
+BOTH_FIT, ONE_FITS = [600, 3000], [500, 1700]
+
+
+def house(seed: int = 0, budgets_mb: list[int] = BOTH_FIT, **options: float) -> DemandWorld:
+    world = DemandWorld(seed, budgets_mb, LARGE, SMALL, alias="house", **options)
+    world.run(15)
+    return world
+
+
+def answering(world: DemandWorld) -> str:
+    """It must be the same on all devices."""
+    (name,) = {node.residency.target("house") for node in world.nodes()}
+    return name
+
+
+def away(world: DemandWorld, how: str, for_s: float) -> None:
+    """Take the desktop away, and bring it back. The board then has only the small model open."""
+    board, desktop = world.all
+    if how == "off":
+        world.crash(desktop, noticed=False)
+    else:
+        world.split([[board], [desktop]])
+    if how == "asleep":
+        desktop.stalls = SimStalls(begins=world.now, ends=world.now + for_s)
+    world.run(for_s - 0.01)
+    assert [held.demand for held in world.held[board.id].values()] == [SMALL]
+    desktop.stalls = None
+    world.split([])
+    if how == "off":
+        world.start(desktop)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_fallback_answers_at_once_until_the_large_model_is_loaded(seed: int) -> None:
+    world = house(seed)
+    board, desktop = world.all
+    assert answering(world) == world.ask("house").name == "large"
+    world.run(5)
+    loaded = board.lots_loaded
+    world.crash(desktop, noticed=False)
+    world.run(8)
+    world.client("house", 0)
+    world.run(60)
+    assert (world.open_models(), board.lots_loaded) == ({"small"}, loaded)
+    world.start(desktop)
+    world.run(40)
+    _, *requests = world.requests.values()
+    assert all(request.began == request.came for request in requests)
+    names = [request.name for request in requests]
+    assert names == sorted(names, reverse=True)
+    assert (names[0], names[-1], answering(world)) == ("small", "large", "large")
+
+
+def test_without_room_for_both_the_models_take_turns_unasked() -> None:
+    world = house(budgets_mb=ONE_FITS)
+    assert world.open_models() == {"large"}
+    world.crash(world.all[1])
+    world.run(20)
+    request = world.ask("house")
+    assert (request.name, request.began) == ("small", request.came)
+    world.start(world.all[1])
+    world.run(40)
+    assert world.open_models() == {"large"}
+
+
+def test_an_answer_that_has_lost_the_desktop_does_not_displace_the_fallback() -> None:
+    world = house()
+    world.ask("house", answer_s=100)
+    world.crash(world.all[1])
+    world.run(30)
+    request = world.ask("house")
+    assert (request.name, request.began) == ("small", request.came)
+    assert world.open_models() == {"large", "small"}
+
+
+@pytest.mark.parametrize("how", ["off", "asleep", "cut off"])
+def test_a_laptop_that_comes_and_goes_causes_no_endless_loading(how: str) -> None:
+    world = house()
+
+    def come_and_go(times: int) -> list[int]:
+        for _ in range(times):
+            away(world, how, 60)
+            world.run(60)
+        counted = world.all[:1] if how == "off" else world.all  # a restart empties the memory
+        return [world.openings["large"], *(device.lots_loaded for device in counted)]
+
+    assert come_and_go(LOSSES_MAX + 1) == come_and_go(6)
+    assert answering(world) == "small"
+    world.run(STEADY_S)
+    assert answering(world) == "large"
+
+
+def test_a_week_of_nightly_sleep_leaves_no_mark() -> None:
+    world, hour_s = house(), sized(40, 3600)
+    (small,) = (held for held in world.held[world.all[0].id].values() if held.demand == SMALL)
+    for _ in range(7):
+        away(world, "asleep", 8 * hour_s)
+        world.run(30)
+        assert answering(world) == "large"
+        world.run(16 * hour_s - 30)
+        assert small in world.held[world.all[0].id].values()
+        assert small.lots == {*SMALL.lots()}
+    assert [node.perception.me.relapses.count for node in world.nodes()] == [0, 0]
+
+
+@pytest.mark.parametrize("idle_s", [0, 60])
+def test_unloading_closes_all_targets_until_the_next_request(idle_s: float) -> None:
+    world = house(idle_s=idle_s)
+    if not idle_s:
+        world.feed(world.all[0], UnloadRequested("large", default_too=True, everywhere=True))
+    world.run(70)
+    assert world.open_models() == set()
+    assert world.ask("house").name == "large"
+    world.run(30)
+    assert world.open_models() == {"large", "small"}
