@@ -18,6 +18,7 @@ from coeld.importing.own_template import OwnTemplate
 from coeld.importing.progress import Progress, stage_of
 from coeld.importing.sources.catalogue import entry_for
 from coeld.importing.sources.ollama import PREFIX, OllamaModel, canonical
+from coeld.importing.sources.pacing import Pacer
 from coeld.importing.sources.resolve import ModelSource, from_catalogue, resolve
 from coeld.importing.sources.stamps import record_stamp, stamp_of
 from coeld.store.damage import installed, missing_files
@@ -161,7 +162,7 @@ def _import(
     is_encoder = name in Encoders(staging).names()
     if is_encoder and not may_exist:
         raise _taken(name, "an embedding model", "replace it with --update, ")
-    with _opened(source, staging, hooks.progress, options.chat_template) as (checkpoint, download):
+    with _opened(source, staging, options, hooks) as (checkpoint, download):
         checkpoint.source = source.title or checkpoint.source
         checkpoint.licence = source.entry.licence if source.entry else checkpoint.licence
         before = installed(staging, name) if options.repairs else None
@@ -338,7 +339,7 @@ def _add_part(
     if getattr(manifest, field):
         raise ModelError(f"{manifest.name} has its {PARTS[field]} already.")
     tokenizer = staging.blob_path(manifest.tokenizer).read_bytes() if manifest.tokenizer else b""
-    with _opened(source, staging, hooks.progress) as (checkpoint, download):
+    with _opened(source, staging, options, hooks) as (checkpoint, download):
         part: VisionImport | DraftHeadImport
         if field == "vision":
             found = _vision_source(checkpoint, source)
@@ -387,8 +388,9 @@ def _vision_source(checkpoint: "Checkpoint", source: ModelSource) -> "Checkpoint
 
 
 def _opened(
-    source: ModelSource, staging: Staging, progress: Progress, template: OwnTemplate | None = None
+    source: ModelSource, staging: Staging, options: InstallOptions, hooks: InstallHooks
 ) -> AbstractContextManager[tuple["Checkpoint", "Download | None"]]:
+    template = options.chat_template
     if isinstance(source.location, Path):
         from coeld.importing.encoders.encoder_import import open_local
 
@@ -397,7 +399,8 @@ def _opened(
         return nullcontext((checkpoint, None))
     from coeld.importing.sources.hub import open_hub
 
-    return open_hub(source.location, staging, progress, source.entry, template)
+    pacer, whole = Pacer(options.limits, hooks.on_wait), not options.part
+    return open_hub(source.location, staging, hooks.progress, pacer, source.entry, template, whole)
 
 
 def _reserve(

@@ -5,13 +5,14 @@ with the least expected error are chosen (`quantize.allocation`).
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from coeld.errors import BadRequest, ConfigError
 from coeld.importing.own_template import OwnTemplate
 from coeld.importing.progress import Progress
+from coeld.importing.sources.pacing import DownloadLimits
 from coeld.settings.text_files import read_text
 from coeld.store.store import Store
 from coeld.wire.defaults import Defaults
@@ -44,6 +45,7 @@ class InstallOptions:
     calibration_text: Path | None = None
     """Is required with `budget_bytes`."""
     chat_template: OwnTemplate | None = None
+    limits: DownloadLimits = field(default_factory=DownloadLimits)
 
     @property
     def repairs(self) -> bool:
@@ -62,6 +64,8 @@ class InstallHooks:
     """Returns text to append to a DiskFull error, given the bytes that were needed."""
     save_defaults: Callable[[Store, str, Defaults], None]
     """Saves the request defaults that a model's source gives, under the model's name."""
+    on_wait: Callable[[str], None] = lambda _line: None
+    """Receives a line that says why the download waits, and "" when it goes on."""
     on_allocation: "Callable[[Allocation, WidthPlan], None] | None" = None
     """Receives the widths that were chosen within a budget."""
 

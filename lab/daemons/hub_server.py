@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 LARGE = (".safetensors", ".gguf")
@@ -61,7 +61,7 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
     def do_GET(self) -> None:
-        path, _, query = self.path.partition("?")
+        _, _, path, query, _ = urlsplit(self.path)  # a proxy passes on the whole URL
         match [unquote(part) for part in path.strip("/").split("/")]:
             case ["api", "models", org, name, "revision", revision]:
                 self.info(f"{org}/{name}", revision)
@@ -100,7 +100,9 @@ class Handler(BaseHTTPRequestHandler):
         if name in self.hub.gated and self.headers["Authorization"] != f"Bearer {TOKEN}":
             self.reply(401, b"", {"X-Error-Code": "GatedRepo"})
         elif file.endswith(LARGE):
-            self.reply(302, b"", {"Location": f"{self.hub.elsewhere}/content{self.path}"})
+            self.reply(
+                302, b"", {"Location": f"{self.hub.elsewhere}/content{urlsplit(self.path).path}"}
+            )
         else:
             self.content(self.hub.repositories[name] / file)
 

@@ -87,6 +87,23 @@ def test_ollamas_client_pulls_uses_and_deletes_a_model(device: Device) -> None:
         assert refusal.value.status_code == 404
 
 
+def test_a_pull_shows_that_it_waits_for_the_hub(device: Device, hub: Hub, page: Page) -> None:
+    hub.faults["model.safetensors"] = "down"
+    with ollama.Client(URL) as client:
+        lines = client.pull("org/Small", stream=True)
+        try:
+            assert any("(HTTP 503): waiting" in line.status for line in lines)
+            page.goto(URL)
+            page.click("#show-catalogue")
+            wait_for(
+                page, "document.querySelector('[data-model=small]')?.innerText.includes('503')"
+            )
+        finally:
+            hub.faults.clear()
+        assert ([*lines][-1].status, installation(device)["waiting"]) == ("success", None)
+        client.delete("small")
+
+
 def test_installed_models_answer_to_their_names_in_ollama(device: Device) -> None:
     store = store_of(device)
     for name, ollamas in ((ENTRY, "smollm2:135m"), ("mine-3b", "mine:3b")):

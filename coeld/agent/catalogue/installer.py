@@ -21,6 +21,7 @@ from coeld.host.child import read_message, start
 from coeld.host.json_lines import LINE_BYTES_MAX, encode_line
 from coeld.importing.sources.catalogue import catalogue
 from coeld.importing.sources.names import installed_name
+from coeld.importing.sources.pacing import FIRST_CONTACT_S, OUTAGE_S
 from coeld.store.staging import remove_unfinished, unfinished
 from coeld.store.store import NAME_PATTERN, Store
 from coeld.wire.ipc.failure import Failure
@@ -39,10 +40,14 @@ class Installation:
     background: bool
     is_trusted: bool = False
     """The source comes from the configuration, so it may be a path."""
+    first_contact_s: float = 0.0
+    """It waits this long for a hub that has never answered."""
     stages: dict[str, tuple[int, int]] = field(default_factory=dict)
     """Holds the completed and total bytes of each stage. Import and download overlap."""
     notices: list[str] = field(default_factory=list)
     """Holds what `coeld model add` would print, such as warnings about unused tensors."""
+    waiting: str = ""
+    """Says why the download waits, while it does."""
     error: CoeldError | None = None
     """After the installation has ended, this is None only if it succeeded."""
     listeners: int = 0
@@ -57,7 +62,13 @@ class Installation:
         running = not self.ended.is_set()
         failed = not running and not self.cancelled.is_set() and self.error is not None
         error = str(self.error) if failed else None
-        return {"name": self.name, "running": running, "stages": stages, "error": error}
+        return {
+            "name": self.name,
+            "running": running,
+            "stages": stages,
+            "waiting": (running and self.waiting) or None,
+            "error": error,
+        }
 
 
 class Installer:
@@ -74,11 +85,13 @@ class Installer:
         name = installed_name(source)
         if not name:
             raise _not_a_source(source)
-        return await self._start(Installation(name, source, background))
+        wait_s = OUTAGE_S if background else FIRST_CONTACT_S
+        return await self._start(Installation(name, source, background, first_contact_s=wait_s))
 
     async def start_named(self, name: str, source: str) -> Installation:
         """Starts an installation from any source that `coeld model add` takes, including a path. It
-        must never be called for an API request."""
+        must never be called for an API request. It fails at once if the hub cannot be reached, so
+        that a device with a connection gets the turn."""
         return await self._start(Installation(name, source, background=False, is_trusted=True))
 
     async def _start(self, wanted: Installation) -> Installation:
@@ -145,6 +158,9 @@ class Installer:
             if event["ev"] == "notice":
                 log.info("%s", event["text"])
                 installation.notices.append(event["text"])
+            elif event["ev"] == "waiting":
+                log.info("%s: %s", installation.name, event["text"] or "the download goes on")
+                installation.waiting = event["text"]
             else:
                 installation.stages[event["stage"]] = event["completed"], event["total"]
 
@@ -153,6 +169,7 @@ class Installer:
             "store": str(self._models.library.root),
             "reserve_bytes": self._models.library.store_view().reserve_bytes,
             "source": installation.source,
+            "first_contact_s": installation.first_contact_s,
         }
         order |= {"name": installation.name, "trusted": installation.is_trusted}
         try:

@@ -3,8 +3,8 @@
 `python -m coeld.agent.catalogue.job_process FD` reads one order from that socket and answers with
 lines of JSON: any `progress`, then `done` or `error`. It is interrupted when the socket closes.
 
-    install   {store, reserve_bytes, name, source, trusted, socket}
-              progress {stage, completed, total}; done {}
+    install   {store, reserve_bytes, name, source, trusted, socket, first_contact_s}
+              progress {stage, completed, total}; notice {text}; waiting {text}; done {}
     predict   {store, status}  done {fits: {name: as in `coeld model list --json`}}
 """
 
@@ -30,6 +30,7 @@ from coeld.importing.install_options import InstallHooks, InstallOptions
 from coeld.importing.progress import stage_of
 from coeld.importing.sources.catalogue import catalogue, lookup
 from coeld.importing.sources.hub_reference import parse_reference
+from coeld.importing.sources.pacing import DownloadLimits
 from coeld.importing.sources.resolve import ModelSource
 from coeld.planning.fit import catalogue_demand, named_fit
 from coeld.planning.fleet import swarm_machines
@@ -76,8 +77,11 @@ def _install(link: LineSocket, store: Store, order: dict[str, Any]) -> dict[str,
         notify=notify,
         disk_full_advice=partial(room_elsewhere, Path(order["socket"])),
         save_defaults=set_own_defaults,
+        on_wait=lambda line: link.write({"ev": "waiting", "text": line}),
     )
-    install(store, source, name, InstallOptions(damaged=needs_repair(store, name)), hooks)
+    limits = DownloadLimits(first_contact_s=order["first_contact_s"])
+    options = InstallOptions(damaged=needs_repair(store, name), limits=limits)
+    install(store, source, name, options, hooks)
     return {}
 
 

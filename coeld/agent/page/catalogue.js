@@ -108,7 +108,7 @@ function fill(id, models) {
       if (old) old.replaceWith(fresh);
       else list.append(fresh);
     }
-    list.children[at].querySelector(".stages").replaceChildren(...(job?.running ? progress(job.stages) : []));
+    list.children[at].querySelector(".stages").replaceChildren(...(job?.running ? progress(job) : []));
   });
   while (list.children.length > models.length) list.lastChild.remove();
   list.previousElementSibling.hidden = !models.length;
@@ -156,7 +156,8 @@ function row({ model, fit, smaller, mayManage, busy, running, error }) {
     offered ? el("button", { "aria-label": `${label} ${name}`, disabled: label === "Install" && Boolean(busy), click: () => click(name) }, label) : null);
 }
 
-function progress(stages) {
+function progress({ stages, waiting }) {
+  if (waiting) return [el("label", {}, `Paused, because ${waiting}`, el("progress"))];
   if (!stages.length) return [el("label", {}, "Starting", el("progress"))];
   return stages.map(({ stage, completed, total }) =>
     el("label", {}, `${STAGES[stage] ?? stage} ${Math.floor((100 * completed) / total)} %`, el("progress", { max: total, value: completed })));

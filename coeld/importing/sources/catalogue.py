@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 from msgspec import convert
 
-from coeld.importing.sources.hub_reference import parse_reference
+from coeld.importing.sources.hub_reference import HubReference, has_type, parse_reference
 
 FOLDER: Final = Path(__file__).parents[2] / "catalogue"
 QUANT: Final = re.compile(r"(UD-)?([IT]?Q\d|MXFP4|NVFP4|B?F16|F32)\w{0,12}", re.ASCII)
@@ -44,7 +44,7 @@ class CatalogueEntry:
     tested: bool = False
     """True if coeld has run this model with its trained weights, not only with generated ones."""
     sha256: str = ""
-    """Identifies its GGUF file, if the hash is known, should the pinned commit disappear."""
+    """Its GGUF file must have this hash, if it is known."""
     smaller: dict[str, PublishedFile] = field(default_factory=dict)
     """Lists files with fewer bits by their type, for devices that cannot hold the default one."""
     types_source: str = ""
@@ -118,6 +118,14 @@ def entry_for(source: str) -> CatalogueEntry | None:
     sources = ((each, e) for e in catalogue() for each in (e.source, e.types_source) if each)
     entries = {each.partition("@")[0].lower(): entry for each, entry in sources}
     return entries.get(source.partition("@")[0].lower())
+
+
+def pinned_entry(reference: HubReference, path: str) -> CatalogueEntry | None:
+    """Returns the entry of a GGUF file, if `reference` names the commit that the catalogue pins."""
+    commit = f"hf:{reference.repository}@{reference.revision}:".lower()
+    files = listed_files(entry) if (entry := entry_for(commit)) else []
+    pinned = (file for file in files if file.source.lower().startswith(commit))
+    return next((file for file in pinned if has_type(path, file.quant)), None)
 
 
 def sampling_for(source: str) -> dict[str, float]:

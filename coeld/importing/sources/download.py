@@ -6,6 +6,7 @@ unverified data. Disk use stays below the installed size plus 2 GB or the larges
 order of reads would need more, verified chunks are dropped and fetched again.
 """
 
+import hashlib
 import io
 import shutil
 import threading
@@ -14,9 +15,10 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
+from coeld.errors import BadChecksum
 from coeld.importing.formats.files import Files
 from coeld.importing.progress import Progress
-from coeld.importing.sources.chunked_file import ChunkedFile, chunks_of
+from coeld.importing.sources.chunked_file import CHUNK_BYTES, ChunkedFile, chunks_of
 from coeld.importing.sources.hub_client import HubFile, Repository
 from coeld.store.staging import Staging
 from coeld.store.store import disk_errors
@@ -35,14 +37,18 @@ class Download(Files):
         self.folder.mkdir(parents=True, exist_ok=True)
         self._remote: dict[Path, ChunkedFile] = {}
         self._cached: dict[Path, Path] = {}
+        self._to_verify: dict[Path, HubFile] = {}
         self._header_chunks: dict[Path, set[int]] = defaultdict(set)
         self._limit_bytes: int | None = None
         self._lock = threading.Lock()
 
-    def add(self, file: HubFile) -> Path:
+    def add(self, file: HubFile, verify_cached: bool = False) -> Path:
+        """With `verify_cached`, a copy in the hub's cache must match the file's hash too."""
         path = self.folder / Path(file.path).name
         if cached := self._repository.cached(file):
             self._cached[path] = cached
+            if verify_cached:
+                self._to_verify[path] = file
         else:
             self._remote[path] = ChunkedFile(self._repository, file, self._staging)
         return path
@@ -50,12 +56,13 @@ class Download(Files):
     def keep(self, paths: Collection[Path]) -> None:
         """Drops all files but `paths` from the download. It must be called before `start`."""
         self._remote = {path: file for path, file in self._remote.items() if path in paths}
+        self._to_verify = {path: file for path, file in self._to_verify.items() if path in paths}
 
     def missing_bytes(self) -> int:
         return sum(file.missing_bytes() for file in self._remote.values())
 
     def start(self, installed_bytes: int) -> None:
-        """Check the disk space, then allow weights to be fetched. Raises DiskFull."""
+        """Check the disk space, then allow weights to be fetched. Raises DiskFull, BadChecksum."""
         current = {self.folder, *(file.folder for file in self._remote.values())}
         for stale in set(self.folder.parent.iterdir()) - current:
             shutil.rmtree(stale)
@@ -65,6 +72,8 @@ class Download(Files):
         overlap = min(installed_bytes // 10, EXTRA_BYTES, sum(sizes))
         self._staging.reserve(min(bound, max(sum(sizes), installed_bytes) + overlap))
         self._limit_bytes = bound - overlap
+        for path, file in self._to_verify.items():
+            self._verify(self._cached[path], file)
 
     def forget_headers(self) -> None:
         """Deletes the headers after a parse error, which a bad transfer may have caused."""
@@ -115,6 +124,18 @@ class Download(Files):
 
     def _local(self, path: Path) -> Path:
         return self._cached.get(path, path)
+
+    def _verify(self, copy: Path, file: HubFile) -> None:
+        digest = hashlib.sha256()
+        with copy.open("rb") as opened:
+            while data := opened.read(CHUNK_BYTES):
+                digest.update(data)
+                self._progress(opened.tell(), file.size, "verifying")
+        if digest.hexdigest() != file.sha256:
+            raise BadChecksum(
+                f"the copy of {file.path} in the hub's cache does not match the catalogue's "
+                f"sha256: delete {copy.resolve()}, and run the command again."
+            )
 
     def _complete(self, file: ChunkedFile) -> None:
         if file.verified:

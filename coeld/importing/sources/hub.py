@@ -9,11 +9,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, Final
 
 import requests
 
 from coeld.errors import (
+    BadChecksum,
     BadModelFile,
     FetchFailed,
     ModelError,
@@ -34,7 +35,7 @@ from coeld.importing.encoders.vision_import import choose_projector
 from coeld.importing.families import blueprint, check_family
 from coeld.importing.formats.checkpoint import Checkpoint, unusable
 from coeld.importing.formats.folder import CONFIG, TEXT_BYTES_MAX, Folder, read_config
-from coeld.importing.formats.gguf import TABLE_FILE, GgufFile
+from coeld.importing.formats.gguf import PART_NAME, TABLE_FILE, GgufFile
 from coeld.importing.formats.hf_folder import (
     CARD,
     COMPARED,
@@ -50,9 +51,10 @@ from coeld.importing.formats.hf_vocabulary import COMPATIBLE
 from coeld.importing.formats.refusals import refuse_adapter
 from coeld.importing.own_template import OwnTemplate
 from coeld.importing.progress import Progress
-from coeld.importing.sources.catalogue import CatalogueEntry
+from coeld.importing.sources.catalogue import CatalogueEntry, pinned_entry
 from coeld.importing.sources.download import Download
-from coeld.importing.sources.hub_client import MissingRevision, Repository, new_session
+from coeld.importing.sources.hub_client import HubFile, Repository, new_session
+from coeld.importing.sources.hub_failures import MissingRevision
 from coeld.importing.sources.hub_reference import (
     PREFIX,
     SUFFIX,
@@ -60,7 +62,11 @@ from coeld.importing.sources.hub_reference import (
     parse_reference,
     select_gguf,
 )
+from coeld.importing.sources.pacing import DownloadLimits, Pacer
 from coeld.store.staging import Staging
+
+LOOKUP_LIMITS: Final = DownloadLimits(outage_s=8, first_contact_s=0, retry_after_max_s=5)
+"""These apply when only a configuration is fetched."""
 
 
 @contextmanager
@@ -68,62 +74,93 @@ def open_hub(
     reference: HubReference,
     staging: Staging,
     progress: Progress,
+    pacer: Pacer,
     entry: CatalogueEntry | None,
     template: OwnTemplate | None,
+    whole: bool,
 ) -> Iterator[tuple[Checkpoint, Download]]:
-    """Yields a checked checkpoint, and the download to start before it is imported. Raises
-    ModelError."""
-    with new_session() as session:
+    """Yields a checked checkpoint, and the download to start before it is imported. Unless it must
+    be a `whole` model, it may hold only a draft head or a vision encoder. Raises ModelError."""
+
+    def attempt() -> tuple[Checkpoint, Download]:
         try:
-            repository = Repository(reference, session)
+            repository = Repository(reference, session, pacer)
         except MissingRevision:
             if entry is None:
                 raise
-            repository = _at_main(entry, reference, session)
+            repository = _at_main(entry, session, pacer)
         download = Download(repository, staging, progress)
         try:
             if _is_gguf(repository):
-                checkpoint = _open_gguf(repository, download)
+                checkpoint = _open_gguf(repository, download, entry)
             else:
                 checkpoint = _open_safetensors(repository, download)
             checkpoint.neighbours = frozenset(repository.files)
             checkpoint.own_template = template
-            if not isinstance(checkpoint, EncoderFolder):
+            if whole and not isinstance(checkpoint, EncoderFolder):
                 checkpoint.vocabulary(blueprint(checkpoint).shape.vocab)
         except (BadModelFile, UnsupportedModel) as exc:
             download.forget_headers()
             message = str(exc).replace(str(download.folder), reference.repository)
             raise type(exc)(message) from exc
-        yield checkpoint, download
+        return checkpoint, download
+
+    with new_session() as session:
+        yield pacer.retry(attempt)
 
 
-def _at_main(entry: CatalogueEntry, pinned: HubReference, session: requests.Session) -> Repository:
+def _at_main(entry: CatalogueEntry, session: requests.Session, pacer: Pacer) -> Repository:
     """Return the main branch of a catalogue entry whose commit is gone, if it has the same file.
     Publishers squash their history. Raises FetchFailed."""
     if entry.sha256:
-        latest = Repository(replace(pinned, revision="main"), session)
+        pinned = parse_reference(entry.source)
+        latest = Repository(replace(pinned, revision="main"), session, pacer)
         with suppress(UnknownModel):
             found = [latest.files[name].sha256 for name in select_gguf(pinned, latest.files)]
             if found == [entry.sha256]:
                 return latest
-    source = f"{PREFIX}{pinned.repository}" + (f":{pinned.selector}" if pinned.selector else "")
+        if latest.offline:
+            raise latest.offline
     raise FetchFailed(
         f"the publisher of {entry.name} has removed the commit that the catalogue names, and its "
         "present files are not known to be the same. To install them all the same: "
-        f"coeld model add {source} --name {entry.name}"
+        f"{_unpinned_command(entry)}"
     )
+
+
+def _pinned_file(entry: CatalogueEntry, files: list[HubFile]) -> HubFile:
+    """Returns the entry's file with the catalogue's hash, which a mirror or the cache may not list.
+    Raises BadChecksum if another one is listed."""
+    if len(files) > 1 or files[0].sha256 not in ("", entry.sha256):
+        raise BadChecksum(
+            f"{files[0].path} on the hub is not the file that the catalogue has for {entry.name}: "
+            "its sha256 differs. Check HF_ENDPOINT and your proxy. To install it all the same: "
+            f"{_unpinned_command(entry)}"
+        )
+    return files[0].with_sha256(entry.sha256)
+
+
+def _unpinned_command(entry: CatalogueEntry) -> str:
+    pinned = parse_reference(entry.source)
+    source = f"{PREFIX}{pinned.repository}" + (f":{pinned.selector}" if pinned.selector else "")
+    return f"coeld model add {source} --name {entry.name}"
 
 
 def fetch_config(source: str) -> tuple[dict[str, Any], str]:
     """Fetches only config.json, and returns it with the source at its commit. Raises ModelError."""
-    with new_session() as session, TemporaryDirectory() as folder:
-        repository = Repository(parse_reference(source), session)
+    pacer = Pacer(LOOKUP_LIMITS, on_wait=lambda _: None)
+
+    def attempt() -> tuple[dict[str, Any], str]:
+        repository = Repository(parse_reference(source), session, pacer)
         if CONFIG not in repository.files:
             raise repository.offline or ModelError(
                 f"{source} has no {CONFIG}: for a GGUF repository, name the original model's."
             )
         _save(repository, Path(folder), CONFIG)
         return read_config(Path(folder), repository.title), repository.title
+
+    with new_session() as session, TemporaryDirectory() as folder:
+        return pacer.retry(attempt)
 
 
 def _is_gguf(repository: Repository) -> bool:
@@ -132,12 +169,21 @@ def _is_gguf(repository: Repository) -> bool:
     return bool(repository.reference.selector) or only_gguf
 
 
-def _open_gguf(repository: Repository, download: Download) -> Checkpoint:
+def _open_gguf(
+    repository: Repository, download: Download, entry: CatalogueEntry | None
+) -> Checkpoint:
     try:
         names = select_gguf(repository.reference, repository.files)
     except UnknownModel as exc:
         raise repository.offline or exc from None
-    paths = [download.add(repository.files[name]) for name in names]
+    if repository.offline and (part := PART_NAME.fullmatch(names[0])) and len(names) < int(part[3]):
+        raise repository.offline
+    files = [repository.files[name] for name in names]
+    entry = entry or pinned_entry(repository.reference, names[0])
+    if entry and entry.sha256:
+        paths = [download.add(_pinned_file(entry, files), verify_cached=True)]
+    else:
+        paths = [*map(download.add, files)]
     tables = [file for name, file in repository.files.items() if TABLE_FILE.search(name)]
     checkpoint = GgufFile(paths[0], download, lambda: map(download.add, tables))
     checkpoint.source = f"{repository.title}:{names[0]}"

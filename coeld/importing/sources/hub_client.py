@@ -7,7 +7,6 @@ transfer: it can neither fetch a range nor resume in a later run. Its cache is r
 import hashlib
 import re
 import ssl
-import time
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Annotated, Final, TypeVar
@@ -16,18 +15,19 @@ from urllib.parse import quote, urlsplit
 import msgspec
 import requests
 from huggingface_hub import constants, get_token
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
 from coeld import __version__
 from coeld.errors import BadChecksum, FetchFailed
-from coeld.importing.sources.hub_failures import CHECK_PROXY, reason_of, remedy_for
+from coeld.importing.sources.hub_failures import is_transient, reason_of, refusal, remedy_for
 from coeld.importing.sources.hub_reference import PREFIX, HubReference
+from coeld.importing.sources.pacing import FIRST_CONTACT_S, Pacer, TransientFailure
 
 T = TypeVar("T")
 
 CONNECT_S: Final = 10.0
-RETRY_PAUSES_S: Final = (0.5, 2.0, 5.0)
-"""These pauses separate attempts that bring no data."""
+FIRST_CONNECT_S: Final = 4.0
+"""This applies until the hub has answered. Each of its addresses is tried for this long."""
 PIECE_BYTES: Final = 64 << 10
 RANGE_BYTES_MAX: Final = 1 << 30
 PAGES_MAX: Final = 100
@@ -55,24 +55,17 @@ class HubFile(Struct):
         """Returns "" if the hub publishes no hash, as for small files."""
         return self.lfs.oid if self.lfs and re.fullmatch("[0-9a-f]{64}", self.lfs.oid) else ""
 
-
-class MissingRevision(FetchFailed):
-    """The repository exists, but not this branch, tag or commit."""
-
-
-class _Transient(FetchFailed):
-    """The request is worth another attempt, after `wait_s` at the earliest."""
-
-    def __init__(self, message: str, wait_s: int = 0) -> None:
-        super().__init__(message)
-        self.wait_s = wait_s
+    def with_sha256(self, sha256: str) -> "HubFile":
+        return structs.replace(self, lfs=_Lfs(sha256))
 
 
 class Repository:
-    """Reads a repository at one fixed commit. The methods raise FetchFailed."""
+    """Reads a repository at one fixed commit. The methods raise FetchFailed. The file list is asked
+    for only once, because only the caller knows whether the cache has all that it needs."""
 
-    def __init__(self, reference: HubReference, session: requests.Session) -> None:
-        self.reference, self._session, self._name = reference, session, reference.repository
+    def __init__(self, reference: HubReference, session: requests.Session, pacer: Pacer) -> None:
+        self.reference, self._name = reference, reference.repository
+        self._session, self._pacer = session, pacer
         self._cache = Path(constants.HF_HUB_CACHE, f"models--{self._name.replace('/', '--')}")
         self.offline: FetchFailed | None = None
         """If set, this error is why `files` lists only what is in the hub's cache."""
@@ -131,27 +124,27 @@ class Repository:
 
     def stream(self, file: HubFile, start: int, stop: int) -> Generator[bytes, None, None]:
         """Yields exactly the bytes start..stop, in pieces. A broken connection is resumed."""
-        failures = 0
         while start < stop:
             try:
                 for piece in self._range(file, start, stop):
                     start += len(piece)
-                    failures = 0
+                    self._pacer.succeeded()
                     yield piece
-            except _Transient as exc:
-                _back_off(exc, failures)
-                failures += 1
+            except TransientFailure as failure:
+                self._pacer.back_off(failure)
 
     def _range(self, file: HubFile, start: int, stop: int) -> Iterator[bytes]:
         """Sends one request, and yields a non-empty prefix of start..stop or raises."""
         url = f"{constants.ENDPOINT}/{self._name}/resolve/{self.commit}/{quote(file.path)}"
         end = min(stop, start + RANGE_BYTES_MAX)
         headers = {"Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "identity"}
+        cause = None
         try:
             with self._get(url, headers) as response:
                 # A mirror may ignore the range and send the whole file.
                 at, end = (start, end) if response.status_code == 206 else (0, stop)
                 for piece in response.iter_content(PIECE_BYTES):
+                    self._pacer.throttle(len(piece))
                     if wanted := piece[max(0, start - at) : end - at]:
                         yield wanted
                     at += len(piece)
@@ -159,13 +152,12 @@ class Repository:
                         return
             reason, remedy = "the response ended early", "check the connection"
         except requests.RequestException as exc:
-            reason, remedy = reason_of(exc), remedy_for(exc, constants.ENDPOINT)
-        raise _Transient(
-            f"the download of {file.path} was cut off ({reason}): {remedy}. Run the same command "
-            "again to resume."
-        )
+            cause, reason, remedy = exc, reason_of(exc), remedy_for(exc, constants.ENDPOINT)
+        problem = f"the download of {file.path} was cut off ({reason})"
+        advice = f"{remedy}. Run the same command again to resume."
+        raise _failure(problem, advice, cause is None or is_transient(cause, self._pacer.reached))
 
-    def _json(self, url: str, kind: type[T], failures: int = 0) -> tuple[T, str]:
+    def _json(self, url: str, kind: type[T]) -> tuple[T, str]:
         """Returns a response of the API, and the query string of its next page."""
         if constants.HF_HUB_OFFLINE:
             raise self._unreachable("HF_HUB_OFFLINE is set", "unset that variable")
@@ -173,11 +165,10 @@ class Repository:
             with self._get(url, {}) as response:
                 following = urlsplit(response.links.get("next", {}).get("url", ""))
                 return msgspec.json.decode(response.content, type=kind), following.query
-        except _Transient as exc:
-            _back_off(exc, failures)
-            return self._json(url, kind, failures + 1)
         except requests.RequestException as exc:
-            raise self._unreachable(reason_of(exc), remedy_for(exc, constants.ENDPOINT)) from exc
+            remedy = remedy_for(exc, constants.ENDPOINT)
+            transient = is_transient(exc, self._pacer.reached)
+            raise self._unreachable(reason_of(exc), remedy, transient) from exc
         except msgspec.DecodeError as exc:
             remedy = "sign in to this network, or check HF_ENDPOINT and the proxy variables"
             raise self._unreachable(
@@ -185,18 +176,23 @@ class Repository:
             ) from exc
 
     def _get(self, url: str, headers: dict[str, str]) -> requests.Response:
-        timeout = CONNECT_S, constants.HF_HUB_DOWNLOAD_TIMEOUT
+        timeout: tuple[float, float] = CONNECT_S, constants.HF_HUB_DOWNLOAD_TIMEOUT
+        if not self._pacer.reached:
+            timeout = FIRST_CONNECT_S, min(timeout[1], FIRST_CONTACT_S)
         response = self._session.get(url, headers=headers, stream=True, timeout=timeout)
+        self._pacer.reached.add(urlsplit(response.url).netloc)
         if not response.ok:
-            response.close()
-            raise _refusal(response, self.reference)
+            with response:
+                raise refusal(response, self.reference)
         return response
 
-    def _unreachable(self, reason: str, remedy: str) -> FetchFailed:
-        return FetchFailed(
+    def _unreachable(self, reason: str, remedy: str, transient: bool = False) -> FetchFailed:
+        return _failure(
             f"the hub could not be asked for {self._name} ({reason}), and its cache has no "
-            f"complete copy: {remedy}. Without the hub, copy the model's folder or GGUF file to "
-            "this device, and run `coeld model add PATH`."
+            "complete copy",
+            f"{remedy}. Without the hub, copy the model's folder or GGUF file to this device, and "
+            "run `coeld model add PATH`.",
+            transient,
         )
 
 
@@ -213,50 +209,5 @@ def new_session() -> requests.Session:
     return session
 
 
-def _back_off(exc: _Transient, failures: int) -> None:
-    if failures >= len(RETRY_PAUSES_S) or exc.wait_s > RETRY_PAUSES_S[-1]:
-        raise FetchFailed(str(exc)) from exc
-    time.sleep(max(RETRY_PAUSES_S[failures], exc.wait_s))
-
-
-def _refusal(response: requests.Response, reference: HubReference) -> FetchFailed:
-    name, status = reference.repository, response.status_code
-    code = response.headers.get("X-Error-Code")
-    if code == "GatedRepo":
-        return FetchFailed(
-            f"{name} at {reference.revision} is gated: accept its terms on the model's page, then "
-            "set HF_TOKEN to a token of that account."
-        )
-    if code == "RevisionNotFound":
-        return MissingRevision(
-            f"the hub has {name}, but no revision {reference.revision!r}: use a branch, tag or "
-            "commit that its page shows under Files."
-        )
-    if status == 429 or code == "EgressLimitReached":
-        return _rate_limited(response)
-    if status >= 500:
-        return _Transient(
-            f"the hub could not serve {name} (HTTP {status}): run the same command later to resume."
-        )
-    if status == 407:
-        return FetchFailed(f"a proxy demands a login (HTTP 407): {CHECK_PROXY}.")
-    if status not in (401, 404):
-        return FetchFailed(
-            f"the request for {name} was refused (HTTP {status}): check that HF_TOKEN, if set, may "
-            "read it, and that no firewall, proxy or mirror blocks it."
-        )
-    return FetchFailed(
-        f"the hub has no model {name}, or does not show it to you (HTTP {status}): check the "
-        "spelling, and for a private model set a valid HF_TOKEN."
-    )
-
-
-def _rate_limited(response: requests.Response) -> _Transient:
-    found = re.fullmatch(r"(\d{1,6})", response.headers.get("Retry-After", ""))
-    found = found or re.search(r"\bt=(\d{1,6})", response.headers.get("RateLimit", ""))
-    when = f"in {found[1]} s" if found else "in a few minutes"
-    return _Transient(
-        f"the hub's rate limit is reached: run the same command {when} to resume, or set HF_TOKEN "
-        "for a higher limit.",
-        int(found[1]) if found else 0,
-    )
+def _failure(problem: str, advice: str, transient: bool) -> FetchFailed:
+    return TransientFailure(problem, advice) if transient else FetchFailed(f"{problem}: {advice}")

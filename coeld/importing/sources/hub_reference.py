@@ -102,6 +102,12 @@ def select_gguf(reference: HubReference, paths: Iterable[str]) -> list[str]:
     return unsplit or files  # some repositories hold both forms
 
 
+def has_type(path: str, quant: str) -> bool:
+    """Returns whether `path` is a whole model's GGUF file of exactly this type."""
+    ending = rf"(?<!-UD)[-._]{re.escape(quant)}\.gguf$"
+    return bool(re.search(ending, path, re.IGNORECASE)) and not COMPANION.search(path)
+
+
 def _matching(stems: Iterable[str], selector: str) -> list[str]:
     """Returns the best matches: by file name, else by final tag (Q4_K_M before UD-Q4_K_M), else by
     a tag elsewhere."""

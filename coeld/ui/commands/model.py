@@ -27,7 +27,7 @@ from coeld.swarm.update.aliases import (
 )
 from coeld.ui.arguments import store_of, store_option
 from coeld.ui.client import POLL_S, socket_of
-from coeld.ui.models.install import install_with_progress
+from coeld.ui.models.install import add_download_arguments, install_with_progress
 from coeld.ui.models.names import stored_name, stored_names
 from coeld.ui.models.new_alias import new_alias
 from coeld.ui.models.precision import (
@@ -70,6 +70,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for part, what in PARTS.items():
         flag, text = f"--{part.replace('_', '-')}", f"only add its {what} to the installed model"
         only.add_argument(flag, dest="part", action="store_const", const=part, help=text)
+    add_download_arguments(add)
     add_precision_arguments(add)
     add.set_defaults(run=_add, socket=None)
     listing = commands.add_parser(

@@ -31,7 +31,7 @@ from coeld.ui.commands.ask import add_asking_options, ask
 from coeld.ui.commands.chat import chat
 from coeld.ui.commands.model import SOURCES
 from coeld.ui.daemon_lease import leased
-from coeld.ui.models.install import install_with_progress
+from coeld.ui.models.install import add_download_arguments, install_with_progress
 from coeld.ui.question import read_question
 from coeld.ui.temporary_daemon import starting_lock, temporary_daemon
 from coeld.wire.status import DaemonStatus
@@ -49,6 +49,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--name", help="what to call the model when it is installed")
     parser.add_argument("--store", type=Path, metavar="DIR", help="where models are kept")
     parser.add_argument("--stats", action="store_true", help="say how fast it was, on stderr")
+    add_download_arguments(parser)
     add_asking_options(parser, model=False)
     parser.set_defaults(raw=False)
 

@@ -2,15 +2,20 @@
 
 import argparse
 import sys
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from coeld.agent.shared_state.alias_file import set_own_defaults
 from coeld.errors import CoeldError
 from coeld.host.daemon_client import room_elsewhere
 from coeld.importing.install import install
 from coeld.importing.install_options import InstallHooks, InstallOptions
+from coeld.importing.sources.pacing import DownloadLimits
 from coeld.importing.sources.resolve import ModelSource
+from coeld.settings.text_files import size_bytes
 from coeld.store.encoders import EncoderManifest
 from coeld.store.manifest import Manifest
 from coeld.store.staging import unfinished
@@ -19,6 +24,27 @@ from coeld.ui.arguments import store_option
 from coeld.ui.client import socket_of
 from coeld.ui.models.precision import report_allocation
 from coeld.ui.render.progress import show_progress
+
+RATE_MIN_BYTES_PER_S: Final = 1000
+"""A lower rate limit is a forgotten unit."""
+
+
+def add_download_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--limit-rate", type=_rate, metavar="RATE", help="download at most this fast, such as 2MB/s"
+    )
+
+
+def _rate(text: str) -> int:
+    """Parses bytes per second. As in curl, 2M means 2 MiB."""
+    size = text.lower().removesuffix("/s")
+    with suppress(ValueError):
+        rate = size_bytes(f"{size}ib" if size.endswith(("k", "m", "g")) else size)
+        if rate >= RATE_MIN_BYTES_PER_S:
+            return rate
+    raise argparse.ArgumentTypeError(
+        f"{text!r} is not a rate of at least 1 kB/s; write bytes per second, such as 500kB or 2MB"
+    )
 
 
 def install_with_progress(
@@ -29,8 +55,9 @@ def install_with_progress(
     args: argparse.Namespace,
     report: Path | None = None,
 ) -> Manifest | EncoderManifest:
-    """Installs a model, and shows the progress on stderr. `args` names the store and the daemon,
-    and `report` is the value of `--report`. Raises CoeldError."""
+    """Installs a model, and shows the progress on stderr. `args` has the store, the daemon and the
+    rate limit, and `report` is the value of `--report`. Raises CoeldError."""
+    options = replace(options, limits=DownloadLimits(bytes_per_s=args.limit_rate))
     on_allocation = None
     if report is not None:
         path = report if report.name else Path(f"{name}.svg")
@@ -42,6 +69,7 @@ def install_with_progress(
                 notify=lambda line: print(line, file=sys.stderr),
                 disk_full_advice=partial(_disk_full_advice, args),
                 save_defaults=set_own_defaults,
+                on_wait=lambda line: print(line or "the download goes on", file=sys.stderr),
                 on_allocation=on_allocation,
             )
             return install(store, source, name, options, hooks)

@@ -5,12 +5,14 @@ from pathlib import Path
 
 import gguf
 import pytest
+from huggingface_hub import constants
 from msgspec.structs import replace
 
 from coeld.errors import BadModelFile
 from coeld.store.manifest import parse_manifest
 from coeld.store.store import Store
 from coeld.ui.cli import main
+from lab.daemons.hub_server import running_hub
 from lab.models.hybrid_gguf import converted
 from lab.models.tiny_files import write_gguf
 
@@ -23,6 +25,18 @@ def file_of(path: Path, name: str = "qwen3_5_moe", without: tuple[str, ...] = ()
 
 def add(store: Store, source: Path, *options: str) -> int:
     return main(["model", "add", str(source), "--name", "m", "--store", str(store.root), *options])
+
+
+def test_a_file_with_only_the_head_is_added_from_the_hub(tmp_path, monkeypatch) -> None:
+    store = Store(tmp_path / "store")
+    assert add(store, file_of(tmp_path / "bare.gguf", without=("blk.3.",))) == 0
+    (folder := tmp_path / "repository/MTP").mkdir(parents=True)
+    file_of(folder / "mtp-m.gguf", without=("blk.0.", "blk.1.", "blk.2."))
+    with running_hub() as hub:
+        hub.repositories["org/m-GGUF"] = folder.parent
+        monkeypatch.setattr(constants, "ENDPOINT", hub.url)
+        assert add(store, "hf:org/m-GGUF:mtp-m.gguf", "--draft-head") == 0
+    assert store.manifest("m").draft_head
 
 
 def test_a_head_that_is_added_later_is_the_same_and_keeps_the_hash(tmp_path, capsys) -> None:

@@ -32,6 +32,7 @@ from lab.models import random_minicpm5
 from lab.models.replicas import Replica, small
 from lab.models.tiny_hybrids import write_hybrid
 from lab.sizes import sized
+from tests.harness.downloads import pinned_to
 
 ENTRIES = [entry for entry in catalogue() if entry.quant]
 each_entry = pytest.mark.parametrize("entry", ENTRIES, ids=lambda entry: entry.name)
@@ -145,7 +146,7 @@ def test_a_small_file_is_installed_by_name_and_runs(
 ) -> None:
     reference, store = parse_reference(entry.source), Store(tmp_path / "store")
     (folder := tmp_path / "repository").mkdir()
-    Replica(small(catalogue_shape(entry)), entry.quant).write(
+    file = Replica(small(catalogue_shape(entry)), entry.quant).write(
         folder / f"model-{reference.selector}.gguf"
     )
     for other in (f"mmproj-{reference.selector}", f"mtp-{reference.selector}", "model-Q2_K"):
@@ -154,7 +155,7 @@ def test_a_small_file_is_installed_by_name_and_runs(
         monkeypatch.setattr(hub_server, "COMMIT", reference.revision)
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path / "ollama"))
-    with hub_server.running_hub() as hub:
+    with hub_server.running_hub() as hub, pinned_to(entry.name, file):
         hub.repositories[reference.repository] = folder
         monkeypatch.setattr(constants, "ENDPOINT", hub.url)
         assert (

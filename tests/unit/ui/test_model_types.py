@@ -15,7 +15,9 @@ from coeld.planning.fleet import read_fleet
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.ui.models import fitting, listing
+from lab.daemons import hub_server
 from lab.daemons.hub_server import Hub, running_hub
+from tests.harness.downloads import pinned_to
 
 NAME, PI = "qwen3-30b-a3b", "raspberry-pi-5"
 SMALL = parse_reference(lookup(f"{NAME}:Q2_K").source)
@@ -54,8 +56,11 @@ def plan(capsys, model: str, devices: str, *words: str) -> tuple[int, dict]:
 @pytest.mark.parametrize(
     ("typed", "quant"), [("Q2_K", "Q2_K"), ("iq2_m", "UD-IQ2_M"), ("Q6_K", "Q6_K")]
 )
-def test_a_type_is_installed_from_the_pinned_commit(hub, store, capsys, typed, quant) -> None:
-    assert main(["model", "add", f"{NAME}:{typed}"]) == 0
+def test_a_type_is_installed_from_the_pinned_commit(
+    hub, store, tiny_gguf, capsys, typed, quant
+) -> None:
+    with pinned_to(f"{NAME}:{typed}", tiny_gguf):
+        assert main(["model", "add", f"{NAME}:{typed}"]) == 0
     manifest = store.manifest(f"{NAME}-{quant.lower()}")
     assert manifest.source == f"hf:{SMALL.repository}@{SMALL.revision}:m-{quant}.gguf"
     assert (manifest.sampling, manifest.licence) == (lookup(NAME).sampling, "Apache-2.0")
@@ -66,6 +71,31 @@ def test_a_type_is_installed_from_the_pinned_commit(hub, store, capsys, typed, q
     assert plan(capsys, f"{NAME}:{typed}", PI)[1]["weights_bytes"] < 1e7, "as it is installed"
     assert main(["model", "rm", f"{NAME}:{typed}"]) == 0
     assert store.names() == []
+
+
+@pytest.mark.parametrize(
+    "source", [f"{NAME}:Q2_K", f"hf:{SMALL.repository}@{SMALL.revision}:m-Q2_K.gguf"]
+)
+def test_another_file_under_the_pinned_commit_is_not_downloaded(hub, store, capsys, source) -> None:
+    assert main(["model", "add", source]) == 1
+    problem, _, command = capsys.readouterr().err.partition("all the same: coeld ")
+    assert ("sha256 differs" in problem, hub.sent, store.names()) == (True, [], [])
+    assert main(command.split()) == 0
+
+
+@pytest.mark.parametrize("where", ["mirror", "cache"])
+def test_a_file_without_a_listed_hash_is_compared_with_the_catalogue(
+    hub, store, tiny_gguf, monkeypatch, capsys, where
+) -> None:
+    monkeypatch.setattr(hub_server, "LARGE", ())
+    if where == "cache":
+        cache = Path(constants.HF_HUB_CACHE, f"models--{SMALL.repository.replace('/', '--')}")
+        shutil.copytree(hub.repositories[SMALL.repository], cache / "snapshots" / SMALL.revision)
+        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    assert main(["model", "add", f"{NAME}:Q2_K"]) == 1
+    assert ("sha256" in capsys.readouterr().err, store.names()) == (True, [])
+    with pinned_to(f"{NAME}:Q2_K", tiny_gguf):
+        assert main(["model", "add", f"{NAME}:Q2_K"]) == 0
 
 
 def test_the_default_type_is_the_entry_itself() -> None:

@@ -104,15 +104,17 @@ class Management:
         async with self._installer.listening(installation):
             sent: dict[str, tuple[int, int]] = {}
             quiet_s = ALIVE_S
-            ended = False
+            ended, waiting = False, ""
             while not ended:
                 ended = installation.ended.is_set()
                 stages = dict(installation.stages)
                 news = [_progress(s, *at) for s, at in stages.items() if at != sent.get(s)]
-                if news or quiet_s >= ALIVE_S:
-                    yield b"".join(
-                        map(json_line, news or [{"status": f"pulling {installation.name}"}])
-                    )
+                status = {"status": installation.waiting or f"pulling {installation.name}"}
+                if installation.waiting != waiting or (not news and quiet_s >= ALIVE_S):
+                    news.append(status)
+                    waiting = installation.waiting
+                if news:
+                    yield b"".join(map(json_line, news))
                     quiet_s = 0.0
                 sent = stages
                 quiet_s += PROGRESS_S

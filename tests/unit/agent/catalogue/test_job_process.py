@@ -11,6 +11,7 @@ from lab.models.tiny_vision import write_seeing
 def test_progress_never_goes_back_when_a_model_has_a_vision_encoder(tmp_path: Path) -> None:
     source = write_seeing(tmp_path / "seeing", "idefics3")
     order = {"op": "install", "name": "seeing", "source": str(source), "trusted": True}
+    order["first_contact_s"] = 0
     places = {"store": str(tmp_path / "store"), "socket": str(tmp_path / "none.sock")}
     events: list[dict[str, Any]] = []
     asyncio.run(run_job(order | places, events.append))

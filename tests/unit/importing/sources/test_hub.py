@@ -22,6 +22,7 @@ from coeld.errors import (
 )
 from coeld.importing.sources import chunked_file, download, hub_client
 from coeld.importing.sources.hub import fetch_config
+from coeld.importing.sources.pacing import OUTAGE_S
 from coeld.settings.device import DeviceSettings
 from coeld.store import store as store_module
 from coeld.store.folders import tree_bytes
@@ -40,6 +41,7 @@ from lab.models.tiny_checkpoints import write_folder
 from lab.models.tiny_files import write_gguf
 from lab.models.tiny_gguf import write_tiny_llama
 from tests.fakes.agents import Device
+from tests.harness.downloads import VirtualTime
 
 OWN = "layers.safetensors"
 FILE, SOURCE = "Llama-Q8_0.gguf", "hf:tiny/Llama-GGUF:Q8_0"
@@ -86,7 +88,7 @@ def hub(folder: Path, gguf: Path, tmp_path: Path, monkeypatch) -> Iterator[Hub]:
         monkeypatch.setenv("HF_TOKEN", "hf_other")
         monkeypatch.setattr(constants, "ENDPOINT", hub.url)  # read once, at import
         monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-        monkeypatch.setattr(hub_client, "RETRY_PAUSES_S", (0, 0))
+        VirtualTime(monkeypatch)
         monkeypatch.setattr(hub_client, "RANGE_BYTES_MAX", 5 << 16)
         monkeypatch.setattr(chunked_file, "CHUNK_BYTES", CHUNK_BYTES)
         monkeypatch.setattr(download, "READ_AHEAD_BYTES", 4096)
@@ -182,7 +184,8 @@ def test_a_download_resumes_after_a_signal(hub, store, expected, stop) -> None:
 def test_a_stalled_download_times_out(hub, store, monkeypatch) -> None:
     hub.faults[FILE] = "stall"
     monkeypatch.setattr(constants, "HF_HUB_DOWNLOAD_TIMEOUT", 0.5)
-    monkeypatch.setattr(hub_client, "RETRY_PAUSES_S", ())
+    clock = VirtualTime(monkeypatch)
+    clock.after_pause = lambda: setattr(clock, "now_s", clock.now_s + OUTAGE_S)
     with pytest.raises(FetchFailed, match="timed out"):
         add(store, SOURCE)
 

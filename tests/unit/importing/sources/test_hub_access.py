@@ -46,12 +46,6 @@ def test_main_replaces_a_lost_commit_only_if_it_has_the_pinned_file(
     assert (status, COMMIT in Store(tmp_path / "store").manifest(ENTRY).source) == (0, True)
 
 
-def test_a_wrong_hash_does_not_block_the_pinned_commit(hub: Hub, monkeypatch) -> None:
-    entry = replace(lookup(ENTRY), source=f"hf:org/Tiny-GGUF@{COMMIT}:tiny", sha256="0" * 64)
-    monkeypatch.setattr(sources, "lookup", {ENTRY: entry}.get)
-    assert main(["model", "add", ENTRY]) == 0
-
-
 class Socks(socketserver.BaseRequestHandler):
     """A SOCKS5 proxy that notes the host names it is asked for, and connects only to the hub."""
 

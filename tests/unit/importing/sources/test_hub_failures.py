@@ -16,10 +16,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from huggingface_hub import constants
 
-from coeld.importing.sources import hub_client
-from coeld.importing.sources.hub_failures import PUBLIC_HUB, remedy_for
+from coeld.importing.sources.hub_failures import PUBLIC_HUB, is_transient, remedy_for
 from coeld.ui.cli import main
 from lab.daemons.hub_server import Handler, Hub, running_hub
+from tests.harness.downloads import VirtualTime
 
 
 @pytest.fixture(autouse=True)
@@ -31,7 +31,7 @@ def environment(tmp_path: Path, monkeypatch) -> None:
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("COELD_STORE", str(tmp_path / "store"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-    monkeypatch.setattr(hub_client, "RETRY_PAUSES_S", (0.0,))
+    VirtualTime(monkeypatch)
 
 
 @pytest.fixture
@@ -93,9 +93,17 @@ def test_an_unknown_certificate_of_a_download_has_a_remedy_that_works(
         contents.repositories = hub.repositories
         hub.elsewhere = with_tls(contents, tmp_path / "contents.pem", -1)
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
-        assert "set SSL_CERT_FILE" in failure(capsys)
+        said = failure(capsys)
+        assert ("set SSL_CERT_FILE" in said, "waiting" in said) == (True, False)
         monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "contents.pem"))
         assert main(["model", "add", "hf:org/Tiny-GGUF"]) == 0
+
+
+def test_a_wrong_certificate_of_a_host_that_has_answered_may_pass(hub: Hub, tmp_path: Path) -> None:
+    url = with_tls(hub, tmp_path / "router.pem", -1)
+    with pytest.raises(requests.exceptions.SSLError) as caught:
+        requests.get(url, timeout=60)
+    assert is_transient(caught.value, {url.removeprefix("https://")})
 
 
 def test_a_setting_that_is_in_the_way_is_named(closed: str, monkeypatch, capsys) -> None:
