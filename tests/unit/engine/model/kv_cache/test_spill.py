@@ -8,12 +8,13 @@ import threading
 from pathlib import Path
 from random import Random
 
+import numpy as np
 import pytest
 
 from coeld.engine.core.opener import POLL_S
 from coeld.engine.model.kv_cache import copies, spill, spill_file
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
-from coeld.engine.model.kv_cache.page import Prefix
+from coeld.engine.model.kv_cache.page import Copy, Prefix
 from coeld.engine.model.kv_cache.spill import Spiller
 from coeld.engine.model.kv_cache.spill_file import SpillFile
 from coeld.store.store import free_bytes
@@ -172,6 +173,16 @@ def test_an_old_conversation_gives_its_blocks_to_one_in_use(pair, tmp_path) -> N
     assert (
         file.stat().st_blocks * 512 <= file.stat().st_size - 0.9 * old_bytes < file.stat().st_size
     )
+
+
+def test_a_file_system_without_holes_gets_its_space_back(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(spill_file, "PUNCH_HOLE", 1 << 30)  # Linux answers as it does for exFAT
+    file, data = SpillFile(tmp_path), np.arange(1 << 18, dtype=np.int32).view(np.uint8)
+    first, *middle, last = (file.append([Copy(1, data, False)])[0] for _ in range(49))
+    file.free(middle)
+    used_bytes = sum(one.stat().st_blocks * 512 for one in open_files(tmp_path))
+    assert used_bytes < spill_file.SEGMENT_BYTES_MIN + 2 * data.nbytes
+    assert [*map(file.read, (first, middle[0], last))] == [data.tobytes(), None, data.tobytes()]
 
 
 def test_a_damaged_page_is_computed_again(pair, exact, tmp_path) -> None:
