@@ -176,7 +176,7 @@ def test_a_damaged_file_of_keys_stops_nobody_on_this_machine(tmp_path: Path) -> 
         assert coeld(one, "key", "add", "new").returncode == 0
 
 
-remote = partial(ask, X_Forwarded_For="192.0.2.7")
+remote = partial(ask, X_Forwarded_For="192.168.2.7")
 
 
 def test_the_key_may_come_as_x_api_key(device: Device, key: str) -> None:
@@ -206,6 +206,34 @@ def test_another_machine_discovers_the_model_without_a_key(device: Device, key: 
     shown = json.loads(remote("POST", "/api/show", body=json.dumps(model))[2])
     assert shown["capabilities"] == ["completion", "tools"]
     assert "digest" in remote(path="/api/tags", X_Api_Key=key)[2]
+
+
+def test_a_proxy_opens_discovery_only_to_nearby_clients(device: Device, key: str) -> None:
+    for headers, status in (
+        ({"X_Forwarded_For": "100.101.1.2"}, 200),
+        ({"Forwarded": 'for="[fd7a:115c:a1e0::1]:4711";proto=https'}, 200),
+        ({"Forwarded": 'for="[2001:db8::1]:4711";by=10.0.0.1'}, 401),
+        ({"X_Forwarded_For": "10.0.0.2, 203.0.113.7:4711"}, 401),
+        ({"Via": "1.1 Caddy"}, 401),
+    ):
+        assert ask(path="/api/tags", Host="pi.local", **headers)[0] == status, headers
+
+
+def test_a_public_address_discovers_models_only_on_a_local_link(device, key, lan: str) -> None:
+    def status(**headers: str) -> int:
+        with contextlib.closing(http.client.HTTPConnection(lan, PORT, 60, (public, 0))) as client:
+            client.request("GET", "/api/tags", headers=headers)
+            return client.getresponse().status
+
+    def ip(words: str) -> None:
+        subprocess.run(["ip", *words.split()], check=True)
+
+    public = "198.51.100.7"
+    ip(f"route add local {public} dev lo")
+    assert status() == status(Forwarded="for=10.0.0.2") == 401
+    ip("address add 198.51.100.1/24 dev lo")
+    assert status() == 200
+    ip("address del 198.51.100.1/24 dev lo")
 
 
 def test_discovery_opens_nothing_else(device: Device, key: str) -> None:

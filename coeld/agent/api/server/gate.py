@@ -6,8 +6,8 @@
   (DNS rebinding); the Host header gives it away.
 - Any page may post plain text to any server, though not read the answer; the Origin header gives
   that away. Pages of this machine, desktop apps and those of api.origins may ask.
-- VS Code sends no key while it discovers Ollama's models. Once the device has keys, other machines
-  may use those three routes without one; they compute nothing and give a reduced answer.
+- VS Code sends no key while it discovers Ollama's models. Once the device has keys, machines of
+  its network may use those three routes without one; they compute nothing and say little.
 - Models are installed and removed only with a key made for it, or without any key by programs and
   pages of this machine. A page of api.origins is not one of these.
 - Devices are invited and phones get keys only with an owner key, also from this machine: any of its
@@ -27,6 +27,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coeld.agent.api.failures import for_path, plain
 from coeld.agent.api.server.keys import Keys, tenant_of
+from coeld.agent.api.server.nearby import is_nearby
 from coeld.agent.api.server.sockets import Caller, caller_of, unmapped
 
 NAMES: Final = frozenset(
@@ -109,7 +110,7 @@ class Gate:
         if _is_local(scope) or _keys_in(headers) or "origin" in headers:
             return False
         host = _host(f"//{headers.get('host', '')}")
-        return host in _names(scope) or bool(LAN_NAME.fullmatch(host))
+        return (host in _names(scope) or bool(LAN_NAME.fullmatch(host))) and is_nearby(scope)
 
     async def _refusal(
         self, scope: Scope, headers: Headers, preflight: bool
