@@ -129,12 +129,16 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     form: OutputFormat | None = None
     schema_descriptions: bool | None = None
     """Unless this is False, the last message gets the descriptions in the schema of `form`."""
+    description_chars_max: int | None = None
+    """Each of them is cut to this length. The engine sets it if they do not fit."""
     effort: Effort | None = None
     """This sets how much the model reasons first."""
     effort_is_named: bool = False
     """The client has chosen this level, and not merely turned reasoning on."""
     reasoning_budget_tokens: int | None = None
     """Reasoning is closed after so many tokens. -1 sets no limit, whatever the effort."""
+    reasoning_budget_message: str | None = None
+    """The reasoning then ends with this text, or else with a default sentence."""
     template: dict[str, Any] = {}
     """The chat template also gets these variables, such as enable_thinking."""
     date_s: float | None = None
@@ -315,6 +319,8 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     """`GenerationRequest.truncate` removed this many messages."""
     dropped_files: int = 0
     """So many of `GenerationRequest.files` did not fit."""
+    shortened_descriptions: bool = False
+    """The schema's descriptions were cut or left out, to leave room for the answer."""
     omitted_attachments: int = 0
     """The prompt has a note in place of this many images and files."""
     ignored_fields: tuple[str, ...] = ()

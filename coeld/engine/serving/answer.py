@@ -79,6 +79,7 @@ class PromptReport(NamedTuple):
     omitted_attachments: int
     ignored_fields: tuple[str, ...]
     context: list[int] | None
+    shortened_descriptions: bool
 
 
 def request_for(
@@ -166,7 +167,7 @@ def _report(
     if tokens and prompt.images:  # tokens cannot carry an image, so the next turn finds a note
         tokens = prompt_for(text, without(ask, ask.images), context, {}).tokens
     dropped = ask.dropped_messages + prompt.dropped_messages
-    return PromptReport(dropped, prompt.dropped_files, omitted, ignored, tokens)
+    return PromptReport(dropped, prompt.dropped_files, omitted, ignored, tokens, prompt.shortened)
 
 
 def _end_tokens(text: ModelText, ask: GenerationRequest) -> frozenset[int]:
@@ -407,6 +408,7 @@ class OutputProcessor:
             incomplete_call=ending.incomplete_call,
             dropped_messages=report.dropped_messages,
             dropped_files=report.dropped_files,
+            shortened_descriptions=report.shortened_descriptions,
             omitted_attachments=report.omitted_attachments,
             ignored_fields=report.ignored_fields,
             context=(*report.context, *generated) if report.context else (),

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from coeld.engine.serving.text import history
 from coeld.engine.serving.text.descriptions import with_descriptions
+from coeld.engine.serving.text.dialects import thoughts_after
 from coeld.engine.serving.text.efforts import budget_of, effort_variables
 from coeld.engine.serving.text.history import Messages
 from coeld.engine.serving.text.schemas import COMBINATORS, Schema, inlined, mapped
@@ -42,7 +43,7 @@ To call one, write nothing but this, with its name and its arguments as JSON:
 The answer comes in <tool_response>. Call a tool only if it helps."""
 DOCUMENTS: Final = "Use these documents to answer:\n\n%s"
 EFFORT_VARIABLE: Final = re.compile(r"(?<![\w.])(enable_thinking|thinking|reasoning_effort)\b")
-KEEP_HISTORY: Final = {
+KEEP_HISTORY: Final[dict[str, Any]] = {
     "preserve_thinking": True,
     "keep_past_thinking": True,
     "clear_thinking": False,
@@ -50,6 +51,7 @@ KEEP_HISTORY: Final = {
 }
 """With these variables, templates print earlier turns as they were generated, and as the prefix
 cache has them. A request's own values take precedence."""
+DROP_HISTORY: Final[dict[str, Any]] = {name: not value for name, value in KEEP_HISTORY.items()}
 PROBE: Final = "coeld_probe"
 PREAMBLE: Final = "coeld_preamble"
 MARK: Final = re.compile(rf"{PROBE}_\d+_")
@@ -80,6 +82,8 @@ class Support(NamedTuple):
     user_after_result: bool
     results: bool
     orphan_results: bool
+    empty_thoughts: bool
+    """With KEEP_HISTORY, an earlier answer without reasoning gets an empty block of it."""
     unprinted_keywords: frozenset[str]
     """The template omits these of $ref, anyOf and the like from a tool's schema."""
 
@@ -128,16 +132,45 @@ def _inputs(
         messages = history.with_instructions(messages, "\n\n".join(instructions))
     offset_s = ask.relayed.utc_offset_s if ask.relayed else None
     date = partial(strftime_now, now_s=ask.date_s, offset_s=offset_s)
-    return messages, {
+    variables = {
         "strftime_now": date,
         "date_string": date(DATE_STRING_FORMAT),
-        **KEEP_HISTORY,
         **effort_variables(text.written, ask),
         **ask.template,
         **text.special_tokens,
         "documents": documents or None,
         "add_generation_prompt": ask.add_generation_prompt,
     }
+    # A model that sees its earlier thoughts as empty learns not to think.
+    misleads = (
+        _support(template).empty_thoughts
+        and _lacks_reasoning(messages)
+        and _will_reason(text, template, variables)
+    )
+    return messages, (DROP_HISTORY if misleads else KEEP_HISTORY) | variables
+
+
+def _lacks_reasoning(messages: Messages) -> bool:
+    """Return whether an earlier question was answered without reasoning in any of its steps."""
+    steps: list[bool] = []
+    for one in messages:
+        if one.role == "assistant":
+            is_inline = any(end in one.content for end in THINKING.values())
+            steps.append(is_inline or bool(one.reasoning.strip()))
+        elif one.role == "user":
+            if steps and not any(steps):
+                return True
+            steps = []
+    return False
+
+
+def _will_reason(text: ModelText, template: Template, variables: dict[str, Any]) -> bool:
+    question = Message(role="user", content=".")
+    try:
+        prompt = _render(template, [question], (), variables | {"add_generation_prompt": True})
+    except TEMPLATE_ERRORS:
+        return True
+    return thoughts_after(prompt, "", text.written) is not None
 
 
 def _best_rewrite(
@@ -328,6 +361,7 @@ def _support(template: Template) -> Support:
     before, found, after = printed(user, replace(answer, content=PROBE), done).partition(PROBE)
     called = printed(user, calling, done)
     in_place = bool(found) and called.startswith(before) and called.endswith(after)
+    kept, dropped = (printed(user, answer, user, **one) for one in (KEEP_HISTORY, DROP_HISTORY))
     return Support(
         system=prints(system, user, answer),
         later_system=printed(system, user, answer, system, user).count(PROBE) >= 2,
@@ -343,6 +377,7 @@ def _support(template: Template) -> Support:
         user_after_result=bool(printed(user, calling, done, user)),
         results=prints(user, calling, result),
         orphan_results=prints(result, answer, user),
+        empty_thoughts=kept != dropped,
         unprinted_keywords=frozenset(k for k in COMBINATORS if not prints(user, tool=_using(k))),
     )
 

@@ -31,7 +31,7 @@ def with_descriptions(ask: GenerationRequest) -> GenerationRequest:
         return ask
     if ask.schema_descriptions is False or (ask.tools and ask.tool_choice == "required"):
         return ask
-    outline = _Outline(ask.form.value)
+    outline = _Outline(ask.form.value, ask.description_chars_max)
     if not outline.descriptions or _contain(ask.messages, outline.descriptions | outline.names):
         return ask
     return replace(ask, messages=tuple(with_postscript(ask.messages, outline.text)))
@@ -54,8 +54,8 @@ def _spellings(text: str) -> Iterator[str]:
 class _Outline:
     """Writes a schema as a nested list. The schema may be invalid: it is checked later."""
 
-    def __init__(self, root: Schema) -> None:
-        self._root = root
+    def __init__(self, root: Schema, chars_max: int | None) -> None:
+        self._root, self._chars_max = root, chars_max
         self._first_use: dict[int, str] = {}
         """Maps the id of each subschema to the field under which it is written out."""
         self.names: set[str] = set()
@@ -85,7 +85,7 @@ class _Outline:
     def _remarks(self, schema: Schema) -> Iterator[str]:
         if isinstance(description := schema.get("description"), str) and description.strip():
             self.descriptions.add(description.strip())
-            yield description.strip()
+            yield _shortened(description.strip(), self._chars_max)
         choices = [schema["const"]] if "const" in schema else schema.get("enum")
         if isinstance(choices, list) and 0 < len(choices) <= CHOICES_MAX:
             yield f"({' or '.join(json.dumps(one, ensure_ascii=False) for one in choices)})"
@@ -96,6 +96,12 @@ class _Outline:
         yield from _members(schema, "patternProperties").values()
         for value in map(schema.get, NESTED):
             yield from value if isinstance(value, list) else [value]
+
+
+def _shortened(text: str, chars_max: int | None) -> str:
+    if chars_max is None or len(text) <= chars_max:
+        return text
+    return text[:chars_max].rsplit(maxsplit=1)[0] + "..."
 
 
 def _members(schema: Schema, keyword: str) -> Schema:

@@ -3,7 +3,8 @@ fill-in-the-middle."""
 
 import secrets
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import accumulate, takewhile
 from typing import Final, NamedTuple
 
@@ -26,6 +27,8 @@ ANSWER_SHARE: Final = 8
 AHEAD_ANSWER_SHARE: Final = 4
 """With `truncate_ahead` it leaves this part free. It then drops turns until the prompt has half of
 its allowed length, so that the next turns find it in the prefix cache."""
+DESCRIPTION_CHARS: Final = (1024, 256, 128, 64, 32)
+"""A schema's descriptions are cut to the first of these lengths at which they fit."""
 PLACEHOLDER: Final = secrets.token_hex(16)
 """Marks a position in a rendered prompt."""
 FIM_ENDS: Final = ("<|fim_pad|>", "<fim_pad>", "<|file_sep|>", "<|repo_name|>")
@@ -45,6 +48,8 @@ class Prompt(NamedTuple):
     dropped_files: int = 0
     messages: tuple[Message, ...] | None = None
     """These are left after truncation."""
+    shortened: bool = False
+    """The schema's descriptions were cut or left out."""
 
 
 def prompt_for(
@@ -54,13 +59,33 @@ def prompt_for(
     asked = context.at_most(ask.context_tokens)
     share = AHEAD_ANSWER_SHARE if ask.truncate_ahead else ANSWER_SHARE
     budget = asked.tokens - min(ask.max_tokens or asked.tokens, asked.tokens // share)
-    build = _continued if ask.context else _fresh
     ask, files = text.images.read(ask) if files is None else (ask, files)
-    prompt = build(text, ask, files, context, budget)
+    builder = _continued if ask.context else _fresh
+    build = partial(builder, text, files=files, context=context, budget=budget)
     limit = context if ask.shift and (ask.truncate or ask.messages is None) else asked
+    prompt = _with_fitting_descriptions(build, ask, limit.tokens, asked.tokens - budget)
     limit.room(prompt.tokens, None, "prompt" if ask.messages is None else "messages")
     images = text.images.placed(files, prompt.source, prompt.tokens) if files else None
     return prompt._replace(images=images)
+
+
+def _with_fitting_descriptions(
+    build: Callable[[GenerationRequest], Prompt], ask: GenerationRequest, limit: int, reserved: int
+) -> Prompt:
+    """A schema's descriptions leave the answer its `reserved` tokens, or else half of those that
+    the client's own prompt leaves."""
+    whole = build(ask)
+    if len(whole.tokens) < limit - reserved or not (ask.form and ask.messages):
+        return whole
+    bare = build(replace(ask, schema_descriptions=False))
+    allowed = max(limit - max(1, reserved), (limit + len(bare.tokens)) // 2)
+    if len(whole.tokens) <= allowed or whole.tokens == bare.tokens:
+        return whole
+    for chars in DESCRIPTION_CHARS if len(bare.tokens) < allowed else ():
+        prompt = build(replace(ask, description_chars_max=chars))
+        if len(prompt.tokens) <= allowed and prompt.dropped_messages <= bare.dropped_messages:
+            return prompt._replace(shortened=True)
+    return bare._replace(shortened=True)
 
 
 def prefill_of(ask: GenerationRequest) -> str:

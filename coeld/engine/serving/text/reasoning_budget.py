@@ -17,29 +17,39 @@ from coeld.wire.requests import GenerationRequest
 
 HARMONY_NEXT_MESSAGE: Final = "<|end|><|start|>assistant"
 """This leaves gpt-oss the choice between a call and its answer."""
+DEFAULT_MESSAGE: Final = (
+    "\n\nConsidering the limited time by the user, I have to give the solution based on the "
+    "thinking directly now."
+)
+"""Qwen recommends this sentence. Answers are reported to be worse after a bare end marker."""
 
 
 class ReasoningBudget:
     """Follows one answer. `parser` gets each token after `add`."""
 
     def __init__(
-        self, tokens: int, text: ModelText, expected: Expected, parser: OutputParser
+        self, tokens: int, message: str, text: ModelText, expected: Expected, parser: OutputParser
     ) -> None:
         self._left, self._parser, self._decode = tokens, parser, text.decode
         self._closing_tokens = cache(partial(_closing_tokens, text, expected))
+        self._message = message
         self._forced: list[int] = []
         self.is_reached = False
 
     def forced(self, rules: GrammarMask | None) -> int | None:
         """Return the next token if the model has no choice. A character or a marker that the model
         has begun is finished first."""
-        if not self._forced and self._left <= 0 and self._parser.is_settled:
-            end = self._parser.reasoning_end
-            tokens = self._closing_tokens(end) if end else []
-            allowed = tokens[: rules.allowed(tokens)] if rules and tokens else tokens
-            if allowed and end in self._decode(allowed):
-                self._forced, self.is_reached = allowed, True
+        is_due = not self._forced and self._left <= 0 and self._parser.is_settled
+        if is_due and (end := self._parser.reasoning_end):
+            self._forced = self._closing(self._message, end, rules) or self._closing("", end, rules)
+            self.is_reached |= bool(self._forced)
         return self._forced[0] if self._forced else None
+
+    def _closing(self, message: str, end: str, rules: GrammarMask | None) -> list[int]:
+        """Return no tokens if the grammar does not allow them up to the end marker."""
+        tokens = self._closing_tokens(message, end)
+        allowed = tokens[: rules.allowed(tokens)] if rules else tokens
+        return allowed if end in self._decode(allowed) else []
 
     def add(self) -> None:
         """Count a token, after `forced` was called for its position."""
@@ -61,10 +71,24 @@ def budget_for(
     """`begun` is reasoning that the answer continues, which counts too."""
     if (tokens := budget_of(text.written, ask)) is None:
         return None
-    return ReasoningBudget(tokens - len(text.tokens(begun)), text, expected, parser)
+    left, message = tokens - len(text.tokens(begun)), ask.reasoning_budget_message
+    if message is None:
+        message = DEFAULT_MESSAGE if tokens and _has_room(text, ask, max(0, left)) else ""
+    if left < 0:  # the interrupted answer may have a part of the message
+        written = max(at for at in range(len(message) + 1) if begun.endswith(message[:at]))
+        message = message[written:]
+    return ReasoningBudget(left, message, text, expected, parser)
 
 
-def _closing_tokens(text: ModelText, expected: Expected, end: str) -> list[int]:
+def _has_room(text: ModelText, ask: GenerationRequest, reasoning_tokens: int) -> bool:
+    """The default message may take half of what `max_tokens` leaves for the answer."""
+    needed = reasoning_tokens + 2 * len(text.tokens(DEFAULT_MESSAGE))
+    return ask.max_tokens is None or ask.max_tokens >= needed
+
+
+def _closing_tokens(text: ModelText, expected: Expected, message: str, end: str) -> list[int]:
     if expected.dialect is HARMONY:
-        return text.continuation(HARMONY_NEXT_MESSAGE if expected.tools else HARMONY_MARKS[1])
-    return text.continuation(closing_of(end, text.written))
+        closing = HARMONY_NEXT_MESSAGE if expected.tools else HARMONY_MARKS[1]
+    else:
+        closing = closing_of(end, text.written)
+    return text.continuation(text.escaper.escaped(message.partition(end)[0]) + closing)

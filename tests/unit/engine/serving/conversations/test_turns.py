@@ -171,8 +171,27 @@ def with_result(ask: GenerationRequest, value: str) -> GenerationRequest:
     return replace(ask, messages=(*ask.messages, calling, Message(role="tool", content="Done.")))
 
 
+def after_thoughts(*thoughts: str, **fields) -> GenerationRequest:
+    messages = [question := Message(role="user", content="u")]
+    for thought in thoughts:
+        messages += [Message(role="assistant", content="a", reasoning=thought), question]
+    return GenerationRequest(messages=tuple(messages), **fields)
+
+
+@pytest.mark.parametrize("switch", ["preserve_thinking", "preserve_thinking is not false"])
+def test_a_model_that_reasons_is_shown_no_empty_thoughts(family, tmp_path, switch: str) -> None:
+    text = derived(family("qwen"), Store(tmp_path), REWRITING.replace("SWITCH", switch), QWEN)
+    for ask, is_shown in (
+        (after_thoughts(""), False),
+        (after_thoughts("", "Hm."), False),
+        (after_thoughts("", effort="none"), True),
+        (after_thoughts("", template={"preserve_thinking": True}), True),
+    ):
+        assert ("<think></think>a" in prompt_of(text, ask)) == is_shown, ask
+
+
 def test_a_request_can_let_the_template_drop_earlier_reasoning(text_of) -> None:
-    text, ask = text_of("preserving"), chat("s", "u", "a", "u")
+    text, ask = text_of("preserving"), after_thoughts("Hm.")
     assert "</think>" in prompt_of(text, ask)
     assert "</think>" not in prompt_of(text, replace(ask, template={"preserve_thinking": False}))
 

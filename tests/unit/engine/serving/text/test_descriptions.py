@@ -87,3 +87,18 @@ def test_a_chain_of_references_that_is_too_long_is_refused(family) -> None:
     chain = {str(n): {"$ref": f"#/$defs/{n + 1}", "description": "a"} for n in range(2000)}
     with pytest.raises(BadRequest, match="nested too deeply"):
         prompt_of(family("qwen"), formed({"$ref": "#/$defs/0", "$defs": chain}))
+
+
+@pytest.mark.parametrize("truncate", [False, True])
+@pytest.mark.parametrize(
+    ("tokens", "shown"),
+    [(16_000, "END"), (1000, "- f19: word word"), (100, "<user>Now?<assistant>")],
+)
+def test_descriptions_are_shortened_to_fit(family, truncate, tokens: int, shown: str) -> None:
+    fields = {f"f{at}": STRING | {"description": "word " * 100 + "END"} for at in range(20)}
+    turns = Message(role="assistant", content="Well."), Message(role="user", content="Now?")
+    ask = replace(formed(object_of(**fields)), messages=ASK.messages + turns, truncate=truncate)
+    prompt = prompt_for(family("qwen"), ask, CONTEXT._replace(tokens=tokens))
+    assert (prompt.shortened, prompt.dropped_messages) == (shown != "END", 0)
+    assert shown in prompt.source
+    assert len(prompt.tokens) <= tokens * 7 / 8

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from coeld.engine.serving.answer import request_for
 from coeld.engine.serving.text.efforts import budget_of
+from coeld.engine.serving.text.reasoning_budget import DEFAULT_MESSAGE
 from coeld.engine.serving.text.tokenizer import ModelText
 from coeld.store.store import Store
 from coeld.wire.requests import GenerationRequest, Message, OutputFormat
@@ -65,7 +66,25 @@ def test_the_answer_follows_the_budget(family, name: str, budget: int, form) -> 
     heard, output = brooding(text, ask, opening, '{"a": 1}' if name != "gpt-oss" else '{"a":1}')
     assert (json.loads(heard.text), heard.done["reasoning_budget_reached"]) == ({"a": 1}, True)
     thought = output.removeprefix(opening).partition(closing)[0]
-    assert (len(text.tokens(thought)), heard.reasoning) == (budget, thought.strip())
+    own = thought.removesuffix(DEFAULT_MESSAGE)
+    assert (len(text.tokens(own)), heard.reasoning) == (budget, thought.strip())
+    assert (own != thought) == (budget > 0)
+
+
+@pytest.mark.parametrize("form", [None, FORM])
+@pytest.mark.parametrize(
+    ("fields", "ending"),
+    [
+        ({"reasoning_budget_message": " Enough."}, " Enough."),
+        ({"reasoning_budget_message": ""}, ""),
+        ({"reasoning_budget_message": " Now.</think>No."}, " Now."),
+        ({"reasoning_budget_message": " <|end_of_text|>!"}, " <|end_of_text|>!"),
+        ({"max_tokens": 30}, ""),
+    ],
+)
+def test_the_closing_sentence_can_be_replaced_or_left_out(family, form, fields, ending) -> None:
+    heard, _ = brooding(family("qwen3.5"), replace(ASK, form=form, **fields), "", '{"a": 1}', "a")
+    assert (heard.reasoning, heard.text) == ("a" * 12 + ending, '{"a": 1}')
 
 
 @pytest.mark.parametrize("choice", ["auto", "required"])
@@ -97,21 +116,22 @@ def test_the_closing_has_the_line_breaks_of_the_template(family, tmp_path) -> No
 def test_a_character_is_finished_first(family, form, budget: int) -> None:
     ask = replace(ASK, reasoning_budget_tokens=budget, form=form)
     heard, _ = brooding(family("qwen3.5"), ask, "", '{"a": 1}', thought="\u5abd")
-    assert set(heard.reasoning) == {"\u5abd"}
+    assert set(heard.reasoning.removesuffix(DEFAULT_MESSAGE)) == {"\u5abd"}
 
 
 def test_reasoning_that_loops_is_closed_early_instead_of_cut_off(family) -> None:
-    ask = replace(ASK, reasoning_budget_tokens=1000, max_tokens=1200)
+    ask = replace(ASK, reasoning_budget_tokens=1000, reasoning_budget_message="", max_tokens=1200)
     heard, _ = brooding(family("qwen3.5"), ask, "", "Bern.")
     assert (heard.text, heard.reason, heard.done["repeats"]) == ("Bern.", "stop", False)
     assert heard.done["completion_tokens"] < 200
 
 
-def test_reasoning_that_is_continued_counts(family) -> None:
-    begun = Message(role="assistant", content="", reasoning="so " * 20)
+@pytest.mark.parametrize("written", [0, 8, len(DEFAULT_MESSAGE)])
+def test_reasoning_that_is_continued_counts(family, written: int) -> None:
+    begun = Message(role="assistant", content="", reasoning="so " * 20 + DEFAULT_MESSAGE[:written])
     ask = replace(ASK, messages=(QUESTION, begun), continue_final=True)
     heard, _ = brooding(family("qwen"), ask, "", "Bern.")
-    assert (heard.reasoning, heard.text) == ("", "Bern.")
+    assert (heard.reasoning, heard.text) == (DEFAULT_MESSAGE[written:], "Bern.")
 
 
 def test_reasoning_within_the_budget_and_the_answer_are_left_alone(family) -> None:
@@ -131,6 +151,7 @@ def test_another_coordinator_closes_the_reasoning_at_the_same_token(family, more
     text = family("qwen-thinking")
     bias = dict.fromkeys(closing_bias(text, 0), -100.0) if not more.get("form") else {}
     ask = replace(ASK, temperature=1.0, seed=3, max_tokens=30, logit_bias=bias, **more)
+    ask = replace(ask, reasoning_budget_message=" OK.")
     content, reasoning, *_, done = check_cuts(text, ask, noise(text), every=2)
     assert all((content, reasoning, done.reasoning_budget_reached))
 
@@ -138,7 +159,7 @@ def test_another_coordinator_closes_the_reasoning_at_the_same_token(family, more
 def test_a_draft_cannot_reason_past_the_budget(family) -> None:
     text, heard = family("qwen-thinking"), CollectedAnswer()
     (word,), (end,) = text.tokens("a"), text.tokens("</think>")
-    ask = replace(ASK, reasoning_budget_tokens=3, temperature=0)
+    ask = replace(ASK, reasoning_budget_tokens=3, reasoning_budget_message="", temperature=0)
     request = request_for(ask, {}, text, CONTEXT, 0, heard, heard)
     request.consume(np.stack([wanting(text, word)] * 8), [word] * 7)
     assert request.tokens[len(request.prompt) :] == [word, word, word, end]
