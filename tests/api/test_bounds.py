@@ -13,6 +13,7 @@ from typing import Any
 import psutil
 import pytest
 
+from coeld.agent.api.token_lists import TOKENS_MAX
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from lab.daemons.agents import Daemon, UnixConnection, running, serving
@@ -57,7 +58,7 @@ def memory_bytes(pid: int, field: str) -> int:
 
 
 @contextlib.contextmanager
-def within_bounds(device: Daemon, what: str) -> Iterator[None]:
+def within_bounds(device: Daemon, what: str, agent_bytes: int = GROWTH_BYTES_MAX) -> Iterator[None]:
     status, before = device.wait(serving), {}
     for name in "agent", "engine":
         pid = status[name]["pid"]
@@ -65,7 +66,8 @@ def within_bounds(device: Daemon, what: str) -> Iterator[None]:
         before[name, pid] = memory_bytes(pid, "VmRSS")
     yield
     for (name, pid), size in before.items():
-        assert memory_bytes(pid, "VmHWM") - size < GROWTH_BYTES_MAX, f"the {name}, for {what}"
+        most = agent_bytes if name == "agent" else GROWTH_BYTES_MAX
+        assert memory_bytes(pid, "VmHWM") - size < most, f"the {name}, for {what}"
 
 
 def send(device: Daemon, route: str, body: Any) -> tuple[int, bytes]:
@@ -93,6 +95,33 @@ def test_a_small_request_takes_little_memory_on_every_route(device: Daemon, seed
             with within_bounds(device, what := f"{route}, request {number} of seed {seed}"):
                 status, head = send(device, route, body)
                 assert status < 500, (what, head)
+
+
+def test_a_schemas_descriptions_never_make_a_request_too_long(device: Daemon) -> None:
+    ask = {"messages": [{"role": "user", "content": "a"}], "max_tokens": 1}
+    ask |= {"json_schema": {"type": "string", "description": "word " * 2000}}
+    status, answer = device.request("POST", "/v1/chat/completions", ask)
+    assert (status, answer["usage"]["x_coeld"]["shortened_descriptions"]) == (200, True)
+
+
+def test_only_valid_json_reaches_the_engine_undecoded(device: Daemon) -> None:
+    def tokenized(text: bytes) -> tuple[int, Any]:
+        return device.request("POST", "/tokenize", b'{"content": "%s"}' % text)
+
+    for broken in b"\xff", b"\n", b"\x01", rb"\x", rb"\u12g4":
+        assert tokenized(broken)[0] == 400, broken
+    for lone in rb"\ud83d", rb"\ude00", b"\xed\xa0\xbd":
+        assert tokenized(lone + b" and more") == tokenized("\ufffd and more".encode()), lone
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("chars", "last", "status"), [(8_000_000, "\n😀", 400), (TOKENS_MAX, "", 200)]
+)
+def test_tokenizing_has_a_limit(device: Daemon, chars: int, last: str, status: int) -> None:
+    with within_bounds(device, "tokens", agent_bytes=50_000_000):
+        found = send(device, "POST /tokenize", {"content": "1" * chars + last, "with_pieces": True})
+    assert (found[0], b"Tokenize it in parts" in found[1]) == (status, status == 400)
 
 
 def test_vectors_are_limited_by_their_values(device: Daemon) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from coeld.agent.forwarding.forwarder import RESTARTS_MAX
-from lab.daemons.agents import UnixConnection, running, serving
+from lab.daemons.agents import ROOT, UnixConnection, running, serving
 from lab.daemons.driver import free_ports
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
@@ -455,3 +455,13 @@ def test_the_default_address_is_served_over_ipv6_too(device: Device) -> None:
     with contextlib.closing(http.client.HTTPConnection("::1", TCP_PORT, 60)) as connection:
         connection.request("GET", "/v1/models")
         assert connection.getresponse().status == 200
+
+
+def test_the_manuals_python_example_gets_an_answer(device: Device, capsys) -> None:
+    manual = (ROOT / "docs/api.md").read_text()
+    example = manual.partition("```python\n")[2].partition("```")[0]
+    exec(example.replace("/run/coeld/coeld.sock", str(device.socket)), names := {})
+    names["client"].close()
+    assert (
+        capsys.readouterr().out.strip() == names["answer"].choices[0].message.content.strip() != ""
+    )

@@ -151,6 +151,7 @@ def test_a_model_that_is_installed_later_is_opened(tmp_path: Path) -> None:
         assert status["node"]["model"] is None
         code, answer = device.request("POST", "/v1/completions", {"prompt": "hello"})
         assert (code, answer["error"]["code"]) == (503, "no_model")
+        assert "No model is installed" in device.request("GET", "/health")[1]["error"]["message"]
         install(tmp_path / "store")
         assert "no_model" not in str(device.request("POST", "/v1/completions", {"prompt": "hi"}))
         device.wait(serving)

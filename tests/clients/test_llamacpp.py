@@ -55,6 +55,15 @@ def test_a_prompt_can_be_cached_without_an_answer(http: httpx.Client) -> None:
     assert second["tokens_cached"] >= 128
 
 
+def test_an_editor_warms_a_chat_up_and_names_its_samplers(http: httpx.Client) -> None:
+    path, chat = "/v1/chat/completions", {"messages": [{"role": "user", "content": "Fix: " * 40}]}
+    warm = http.post(path, json=chat | {"samplers": [], "n_predict": 0}).json()
+    assert (warm["choices"][0]["message"]["content"], warm["usage"]["completion_tokens"]) == ("", 0)
+    edit = {"samplers": ["min_p", "temperature"], "min_p": 0.1, "temperature": 0.1, "n_predict": 1}
+    answer = http.post(path, json=chat | edit | {"x_coeld": {"strict": True}}).json()
+    assert answer["timings"]["cache_n"] >= 64
+
+
 def test_a_rendered_prompt_gives_the_chats_answer(http: httpx.Client) -> None:
     def rendered(*more: dict, **fields: Any) -> str:
         body = {"messages": [*QUESTION, *more], **fields}

@@ -8,7 +8,6 @@ poor substitute.
 import math
 from array import array
 from base64 import b64encode
-from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Annotated, Any, Final, Literal
 
@@ -21,11 +20,11 @@ from coeld.agent.api.answering import Answering, RequestContext, for_model
 from coeld.agent.api.anthropic import request as anthropic
 from coeld.agent.api.ollama.chat import Options
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
-from coeld.agent.api.openai.request import json_object, parse, read, typed
+from coeld.agent.api.openai.request import parse, read, typed
 from coeld.agent.api.server.body_budget import cost_bytes
+from coeld.agent.api.token_lists import TokenList, split_texts
 from coeld.agent.catalogue.models import Models
 from coeld.agent.engine_link.embedding_client import VALUES_MAX, EncoderRequest
-from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.errors import BadRequest
 from coeld.wire.defaults import Defaults
@@ -39,8 +38,6 @@ CHAT_DIMENSIONS: Final = 4096
 """Memory is reserved for vectors of this length, since a chat model's is known once it is open."""
 TOKEN_CHARS: Final = 64
 """Memory is reserved for tokens of this length; few are longer."""
-SPELLED_TOKENS: Final = 1024
-"""The engine is asked for the pieces of this many tokens at a time."""
 
 
 class EmbedBody(Struct, kw_only=True):
@@ -141,27 +138,24 @@ class Texts:
         return _embedded(model, found, model=name, embeddings=vectors, prompt_eval_count=count)
 
     async def _tokenize(self, body: bytes, context: RequestContext) -> Response:
-        """Encodes each chunk on arrival: a token takes 40 bytes in a list and 6 as JSON."""
-        fields = json_object(body)
+        fields, texts = split_texts(body)
         params = typed(fields, TokenBody)
         model = await self._models.find_chat(params.model)
         context_tokens = self._models.context_tokens(model)
-        ask, add_special = _to_tokenize(params, fields, self._models.defaults(params.model, model))
+        defaults = self._models.defaults(params.model, model)
+        ask, add_special = _to_tokenize(params, fields, texts, defaults)
         if isinstance(ask, GenerationRequest):
             ask = msgspec.structs.replace(ask, tenant=context.tenant)
-        encoded, count = bytearray(b'{"tokens":['), 0
-        plain = not params.parse_special
+        tokens, plain = TokenList(), not params.parse_special
         async with (
             self._queue.using(model.name) as client,
             aclosing(client.token_chunks(ask, add_special, plain)) as chunks,
         ):
-            async for chunk in _with_pieces(chunks, client) if params.with_pieces else chunks:
-                encoded += (b"," if count else b"") + msgspec.json.encode(chunk)[1:-1]
-                count += len(chunk)
-                if params.with_pieces:  # the answer can be thirty times as large as the text
-                    await context.reserve_answer(2 * len(encoded), False)
-        encoded += b'],"count":%d,"max_model_len":%d}' % (count, context_tokens)
-        return Response(memoryview(encoded), media_type="application/json")
+            async for chunk in chunks:
+                tokens.add(chunk)
+            if params.with_pieces:
+                await tokens.spell(client)
+        return tokens.response(context_tokens)
 
     async def _detokenize(self, body: bytes, context: RequestContext) -> Response:
         params = read(body, TokenBody)
@@ -182,16 +176,6 @@ class Texts:
             return JSONResponse({"input_tokens": sum([len(chunk) async for chunk in chunks])})
 
 
-async def _with_pieces(
-    chunks: AsyncIterator[list[int]], client: ModelClient
-) -> AsyncIterator[list[Any]]:
-    async for chunk in chunks:
-        for start in range(0, len(chunk), SPELLED_TOKENS):
-            tokens = chunk[start : start + SPELLED_TOKENS]
-            pairs = zip(tokens, await client.pieces(tokens), strict=True)
-            yield [{"id": token, "piece": piece} for token, piece in pairs]
-
-
 def _embedded(model: Installed, found: Embedded, /, **fields: Any) -> Response:
     how = {} if model.dimensions else HOW
     return _json(fields | {"x_coeld": how | {"truncated": found.truncated}})
@@ -203,15 +187,15 @@ def _json(value: object) -> Response:
 
 
 def _to_tokenize(
-    params: TokenBody, fields: dict[str, Any], defaults: Defaults
-) -> tuple[str | GenerationRequest, bool]:
+    params: TokenBody, fields: dict[str, Any], texts: dict[str, msgspec.Raw], defaults: Defaults
+) -> tuple[str | msgspec.Raw | GenerationRequest, bool]:
     """Return the text or chat request, and whether to add special tokens. Raises BadRequest."""
     if params.messages:
         return next(with_defaults(parse("chat", fields), defaults)), params.add_special_tokens
     if params.prompt is not None:
-        return params.prompt, params.add_special_tokens
+        return texts.get("prompt", params.prompt), params.add_special_tokens
     if params.content is not None:
-        return params.content, params.add_special
+        return texts.get("content", params.content), params.add_special
     raise BadRequest("prompt is missing: the text to tokenize.", "prompt")
 
 

@@ -321,6 +321,28 @@ class Models:
         is_covered = placement is not None and not placement.table.missing_bytes
         return is_covered and client.model is not None and not residency.is_loading(name)
 
+    @property
+    def obstacle(self) -> str:
+        """Say, without any name, why the default model is not ready, unless it is just loading."""
+        name = self.default
+        if not self.is_listed:
+            return ""
+        if name not in self._residency.models:
+            if self._pending_installs():
+                return "The model's installation has not finished."
+            if self.library.errors.keys() & {"", name}:
+                return "The model cannot be read."
+            if self.installed():
+                return "The default model is on none of the present devices."
+            return "No model is installed."
+        if (client := self.client(name)) is None:
+            return ""
+        if client.failed:
+            return "The model cannot be opened."
+        placement = self._node.slots[client.index].placement
+        is_short = placement is not None and placement.table.missing_bytes
+        return "The present devices do not hold the whole model." if is_short else ""
+
     def context_tokens(self, model: Installed) -> int:
         """Return the model's context length on this device, also while it is closed."""
         client = self.client(self.aliases().get(alias_name(model.name), model.name))

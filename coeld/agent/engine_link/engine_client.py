@@ -51,6 +51,7 @@ from coeld.wire.ipc.commands import (
     SetHealth,
     SetPaths,
     TokenizePrompt,
+    TokenizeText,
 )
 from coeld.wire.ipc.kernels import Kernels
 from coeld.wire.ipc.link import parse_event
@@ -416,6 +417,8 @@ async def receive_event(process: Child) -> events.EngineEvent | None:
 
 def encode_command(command: EngineCommand) -> list[bytes]:
     """Return the command's line, followed by its image files."""
+    if isinstance(command, TokenizeText) and isinstance(command.text, msgspec.Raw):
+        return [msgspec.json.encode(command), b"\n"]
     message = msgspec.to_builtins(command, builtin_types=(bytes,))
     if not isinstance(command, Generate | TokenizePrompt):
         return [encode_line(message)]

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Final, assert_never
 
-from msgspec import structs
+from msgspec import Raw, structs
 
 from coeld.agent.engine_link.answer_tally import AnswerTally
 from coeld.agent.engine_link.engine_requests import PendingRequests, SendCommand, new_id, unexpected
@@ -151,7 +151,7 @@ class ModelClient:
         return await self.requests.vectors(command)
 
     async def token_chunks(
-        self, text: str | GenerationRequest, special: bool = True, plain: bool = False
+        self, text: str | Raw | GenerationRequest, special: bool = True, plain: bool = False
     ) -> AsyncGenerator[list[int], None]:
         """Yield the tokens of a text or a prompt in non-empty chunks, so that a large one needs
         little memory. `special` and `plain` apply to a text, as in `TokenizeText`."""

@@ -6,6 +6,7 @@ unique across all slots and encoders.
 """
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from msgspec import Struct
 
@@ -146,7 +147,8 @@ class TokenizeText(_Command, frozen=True, tag="tokenize"):
 
     slot: int
     id: str
-    text: str
+    text: Any
+    """It arrives as a str. The agent may give it as msgspec.Raw, a valid JSON string."""
     special: bool
     """Whether the tokens that begin a prompt are included."""
     plain: bool = False

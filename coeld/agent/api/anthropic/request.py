@@ -8,6 +8,7 @@ from msgspec import Meta, Struct
 
 from coeld.agent.api.anthropic.context_edits import Edit, edited
 from coeld.agent.api.openai import request as openai
+from coeld.agent.api.openai.budgets import without_nested_budgets
 from coeld.agent.api.openai.forms import ToolName
 from coeld.agent.api.openai.ignored import undeclared
 from coeld.agent.api.openai.messages import paragraphs
@@ -183,7 +184,7 @@ def parse(raw: bytes) -> openai.ParsedBody:
     _tag_hosted_blocks(fields.get("messages"))
     shared = openai.shared(fields) | {name: fields.get(name) for name in SHARED_FIELDS}
     body = typed(fields, MessagesBody)
-    ignored = [*undeclared(fields, body, shared)]
+    ignored = [*undeclared(without_nested_budgets(fields), body, {*openai.SHARED, *SHARED_FIELDS})]
     if body.output_config.effort not in (None, _effort(body)):
         ignored.append("output_config.effort")
     asked = openai.parse("chat", shared | _chat_fields(body), ignored)

@@ -46,29 +46,36 @@ class NativeCompletion(Exchange):
         self._model = model
 
     def take(self, piece: AnswerEvent) -> bytes:
+        return b"" if (chunk := self.chunk(piece)) is None else event(chunk)
+
+    def chunk(self, piece: AnswerEvent) -> dict[str, Any] | None:
+        """Record an event, and return what it adds to a stream."""
         match piece:
             case Admitted():
                 self._admitted = piece
             case PromptProgress(cached_tokens=int()) if self.parsed.return_progress:
                 progress = prompt_progress(piece, self._admitted.prompt_tokens)
-                return event(self._chunk([]) | {"prompt_progress": progress})
+                return self.empty_chunk() | {"prompt_progress": progress}
             case TextDelta():
                 self._tokens += len(piece.tokens)
                 self._has_new_line |= "\n" in piece.text
                 if self.parsed.stream:
-                    return event(self._chunk([piece]))
+                    return self._chunk([piece])
                 self._pieces.append(piece)
             case Done():
                 self._results.append(self._result(piece))
                 self._pieces, self._tokens, self._has_new_line = [], 0, False
-                return event(self._results[-1]) if self.parsed.stream else b""
-        return b""
+                return self._results[-1] if self.parsed.stream else None
+        return None
+
+    def empty_chunk(self) -> dict[str, Any]:
+        return self._chunk([])
 
     def whole(self) -> Any:
         return self._results if self._results[1:] else self._results[0]
 
     def alive(self) -> bytes:
-        return event(self._chunk([]))
+        return event(self.empty_chunk())
 
     def broken(self, exc: CoeldError) -> bytes:
         return b"data: " + bytes(as_llamacpp(failure(exc)).body) + b"\n\n"

@@ -1,12 +1,11 @@
 """Translates llama.cpp's /completion and /infill into OpenAI's requests. Pure."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from coeld.agent.api.llamacpp.samplers import INFILL, sampler_fields, steps_of
 from coeld.agent.api.openai import request as openai
 from coeld.agent.api.openai.ignored import undeclared
 from coeld.agent.api.openai.nulls import present
@@ -16,7 +15,7 @@ from coeld.errors import BadRequest
 from coeld.wire.requests import SourceFile
 
 PASSED_ON: Final = (
-    openai.SHARED - {"n_probs", "samplers", "echo", "chat_template_kwargs"}
+    openai.SHARED - {"n_probs", "echo", "chat_template_kwargs"}
     | openai.FORMAT_FIELDS
     | {"model", "stream", "return_progress", "n", "max_tokens", "max_completion_tokens"}
 )
@@ -51,7 +50,6 @@ class NativeBody(Struct, kw_only=True):
     n_probs: Annotated[int, Meta(ge=0, le=20)] = 0
     n_indent: Annotated[int, Meta(ge=0, le=1 << 24)] = 0
     t_max_predict_ms: Annotated[float, Meta(le=1e12)] = 0
-    samplers: str | list[str] = ""
     return_tokens: bool = False
     response_fields: Annotated[list[str], Meta(max_length=FIELDS_MAX)] = []
 
@@ -68,10 +66,15 @@ class InfillBody(NativeBody, kw_only=True):
     """This is the current line, between the prefix and the cursor."""
 
 
-def parse_completion(fields: dict[str, Any]) -> tuple[ParsedBody, NativeBody]:
-    """Raises BadRequest."""
+def parse_completion(
+    fields: dict[str, Any], borrowed: Collection[str] = ()
+) -> tuple[ParsedBody, NativeBody]:
+    """The `borrowed` fields of OpenAI's request apply too, but only to OpenAI's forms of a prompt.
+    Raises BadRequest."""
     body = typed(fields, NativeCompletionBody)
-    return _parse(fields, body, [{"prompt": prompt} for prompt in _prompts(body)]), body
+    sources = [{"prompt": prompt} for prompt in _prompts(body)]
+    passed_on = PASSED_ON | {*borrowed, "prompt"} if borrowed else PASSED_ON
+    return _parse(fields, body, sources, passed_on), body
 
 
 def parse_infill(fields: dict[str, Any]) -> tuple[ParsedBody, NativeBody]:
@@ -81,10 +84,15 @@ def parse_infill(fields: dict[str, Any]) -> tuple[ParsedBody, NativeBody]:
     return _parse(fields, body, [source | {"files": tuple(body.input_extra)}]), body
 
 
-def _parse(fields: dict[str, Any], body: NativeBody, sources: list[dict[str, Any]]) -> ParsedBody:
+def _parse(
+    fields: dict[str, Any],
+    body: NativeBody,
+    sources: list[dict[str, Any]],
+    passed_on: Collection[str] = PASSED_ON,
+) -> ParsedBody:
     """`sources` has the fields of each prompt, which OpenAI's request cannot carry."""
     openai.refuse_unsupported(fields, UNSUPPORTED)
-    given = {name: value for name, value in present(fields).items() if name in PASSED_ON}
+    given = {name: value for name, value in present(fields).items() if name in passed_on}
     if given.get("seed") == RANDOM_SEED:
         given["seed"] = -1
     if given.get("top_k") == -1:
@@ -93,12 +101,9 @@ def _parse(fields: dict[str, Any], body: NativeBody, sources: list[dict[str, Any
         given |= {"max_tokens": body.n_predict if body.n_predict > 0 else -1}
         given |= {"max_completion_tokens": None}
     given |= present({"n": body.n_cmpl, "logprobs": body.n_probs or None})
-    steps = steps_of(body.samplers)
-    given |= sampler_fields(steps, given)
-    ignored = [*undeclared(fields, body, {*PASSED_ON, *UNSUPPORTED})]
-    if INFILL in steps:
-        ignored.append(f"samplers.{INFILL}")
-    parsed = openai.parse("text", given | {"prompt": ["."] * len(sources)}, ignored)
+    defaults = {"temperature_last": True, "prompt": ["."] * len(sources)}
+    ignored = undeclared(fields, body, {*passed_on, *UNSUPPORTED})
+    parsed = openai.parse("text", defaults | given, ignored)
     choices = len(parsed.asks) // len(sources)
     asks = (replace(ask, **sources[at // choices]) for at, ask in enumerate(parsed.asks))
     return parsed._replace(asks=tuple(asks)).amended(

@@ -1,7 +1,7 @@
 """Serves llama.cpp's /health, /props, /completion, /infill and /apply-template."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
@@ -11,13 +11,17 @@ from coeld.agent.api.answering import Answering, RequestContext, for_model
 from coeld.agent.api.exchange import Exchange
 from coeld.agent.api.failures import as_llamacpp, failure
 from coeld.agent.api.llamacpp.answer import NativeCompletion
+from coeld.agent.api.llamacpp.combined import CombinedCompletion
 from coeld.agent.api.llamacpp.props import Props
 from coeld.agent.api.llamacpp.request import parse_completion, parse_infill
-from coeld.agent.api.openai.answer import Completions
 from coeld.agent.api.openai.request import json_object, parse
 from coeld.agent.catalogue.models import Models
 from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.errors import Starting
+
+LOADING: Final = "Loading model"
+"""llama.cpp's clients look for this text."""
+SEE_STATUS: Final = "`coeld status` on the device says what to do."
 
 
 class NativeApi:
@@ -35,16 +39,22 @@ class NativeApi:
             Route("/v1/health", self._health),
             Route("/props", self._describe),
             answering.at("/completion", _completion),
-            answering.at("/completions", _either_completion),
+            answering.at("/completions", CombinedCompletion),
             answering.at("/infill", _infill),
             answering.post("/apply-template", self._apply_template, images=True),
         ]
 
     async def _health(self, _: Request) -> Response:
-        """Anyone may ask, so the answer gives no reason."""
         if self._models.is_ready and not self._is_locked_out():
             return JSONResponse({"status": "ok"})
-        return as_llamacpp(failure(Starting("Loading model")))
+        return as_llamacpp(failure(Starting(self._why_not_ready())))
+
+    def _why_not_ready(self) -> str:
+        """Anyone may ask, so this names no model, device or path."""
+        if self._is_locked_out():
+            return f"This device is locked out of its swarm. {SEE_STATUS}"
+        obstacle = self._models.obstacle
+        return f"{obstacle} {SEE_STATUS}" if obstacle else LOADING
 
     async def _describe(self, request: Request) -> Response:
         return JSONResponse(await self._props.of(request.query_params.get("model")))
@@ -75,11 +85,3 @@ def _completion(body: bytes) -> Exchange:
 
 def _infill(body: bytes) -> Exchange:
     return NativeCompletion(*parse_infill(json_object(body)))
-
-
-def _either_completion(body: bytes) -> Exchange:
-    """OpenAI's clients also come to /completions, if their base URL lacks /v1."""
-    fields = json_object(body)
-    if "n_predict" not in fields and fields.keys() & {"model", "max_tokens"}:
-        return Completions("text", fields)
-    return NativeCompletion(*parse_completion(fields))

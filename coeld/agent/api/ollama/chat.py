@@ -15,6 +15,7 @@ from coeld.agent.api.exchange import Exchange, json_line
 from coeld.agent.api.failures import as_ollama, failure
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
 from coeld.agent.api.openai.answer import logprob_json, omissions
+from coeld.agent.api.openai.budgets import without_nested_budgets
 from coeld.agent.api.openai.ignored import others, report, undeclared
 from coeld.agent.api.openai.messages import paragraphs
 from coeld.agent.api.openai.nulls import Fields
@@ -107,7 +108,7 @@ class Ollama(Exchange):
         self._began_ns, self._load_ns = time.monotonic_ns(), 0
         fields = json_object(body)
         params = typed(fields, kind)
-        options = others(params.options, OPTIONS, "options.")
+        options = others(without_nested_budgets(params.options), OPTIONS, "options.")
         self._ignored = [*report(undeclared(fields, params)), *report(options)]
         return params
 

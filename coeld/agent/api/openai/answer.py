@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from coeld import __version__
 from coeld.agent.api.exchange import Exchange
-from coeld.agent.api.openai.request import Kind, parse
+from coeld.agent.api.openai.request import Kind, ParsedBody, parse
 from coeld.wire.requests import (
     Admitted,
     AnswerEvent,
@@ -28,8 +28,8 @@ FINGERPRINT: Final = f"build-{__version__}"
 class Completions(Exchange):
     """Gives the answers to one request to /v1/chat/completions or /v1/completions, in turn."""
 
-    def __init__(self, kind: Kind, body: bytes | dict[str, Any]) -> None:
-        self.parsed = parse(kind, body)
+    def __init__(self, kind: Kind, body: bytes | dict[str, Any] | ParsedBody) -> None:
+        self.parsed = body if isinstance(body, ParsedBody) else parse(kind, body)
 
     def begin(self, ident: str, now_s: float, model: str) -> None:
         prefix = "chatcmpl" if self.parsed.kind == "chat" else "cmpl"
@@ -50,7 +50,10 @@ class Completions(Exchange):
         return b"".join(map(event, self.chunks(piece)))
 
     def alive(self) -> bytes:
-        return b"".join(map(event, self._opening() or [self._chunk({}, None)]))
+        return b"".join(map(event, self._opening() or [self.empty_chunk()]))
+
+    def empty_chunk(self) -> dict[str, Any]:
+        return self._chunk({}, None)
 
     def end(self) -> bytes:
         return b"data: [DONE]\n\n"
@@ -74,7 +77,7 @@ class Completions(Exchange):
         elif isinstance(piece, PromptProgress):
             if self.parsed.return_progress and piece.cached_tokens is not None:
                 progress = prompt_progress(piece, self._prompt_tokens)
-                chunks.append(self._chunk({}, None) | {"prompt_progress": progress})
+                chunks.append(self.empty_chunk() | {"prompt_progress": progress})
         elif isinstance(piece, TextDelta) and (piece.logprobs or self._wants_logprobs):
             chunks.append(self._chunk({"content": piece.text}, None, piece.logprobs))
         elif delta := self._delta(piece):
@@ -232,7 +235,7 @@ def omissions(*answers: Done) -> dict[str, Any]:
     """Return what was left out of the prompt or the output; every protocol reports it in
     `x_coeld`."""
     optional = "pruning", "omitted_attachments", "ignored_fields", "dropped_files"
-    flags = "repeats", "reasoning_budget_reached"
+    flags = "repeats", "reasoning_budget_reached", "shortened_descriptions"
     return {
         "dropped_messages": max(done.dropped_messages for done in answers),
         "incomplete_call": any(done.incomplete_call for done in answers),

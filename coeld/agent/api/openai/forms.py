@@ -9,14 +9,12 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
 
+from coeld.agent.api.openai.budgets import BUDGET_FIELDS, Budget, BudgetMessage, first_budget
 from coeld.agent.api.openai.nulls import Fields, Schema
-from coeld.agent.api.openai.unsupported import BUDGET_FIELDS
 from coeld.errors import BadRequest
 from coeld.wire.requests import Effort, OutputFormat, Tool
 
 NAME_CHARS: Final = r"\A[\w.:/-]{1,128}\Z"
-Budget = Annotated[int, Meta(ge=-1, le=1 << 24)]
-"""Limits the tokens of reasoning; -1 sets no limit."""
 ToolName = Annotated[str, Meta(pattern=NAME_CHARS)]
 
 
@@ -127,6 +125,7 @@ class ToolFields(Struct, kw_only=True):
     reasoning_budget_tokens: Budget | None = None
     thinking_budget_tokens: Budget | None = None
     thinking_token_budget: Budget | None = None
+    reasoning_budget_message: BudgetMessage | None = None
 
     def unused(self) -> list[str]:
         """Return the fields that have no effect: `tools` and `functions` each have their own."""
@@ -208,6 +207,7 @@ def tools_of(params: ToolFields) -> dict[str, Any]:
         "effort": ("medium" if effort else "none") if isinstance(effort, bool) else effort,
         "effort_is_named": isinstance(effort, str) and effort != "none",
         "reasoning_budget_tokens": _budget(params),
+        "reasoning_budget_message": params.reasoning_budget_message,
         "template": params.chat_template_kwargs,
     }
 
@@ -228,7 +228,7 @@ def _budget(params: ToolFields) -> int | None:
     given: list[int | None] = [getattr(params, name) for name in BUDGET_FIELDS]
     for one in params.reasoning, params.thinking:
         given += [] if isinstance(one, bool) else [one.max_tokens, one.budget_tokens]
-    return next((tokens for tokens in given if tokens is not None), None)
+    return first_budget(*given)
 
 
 def _parallel(params: ToolFields) -> bool | None:

@@ -19,13 +19,15 @@ import msgspec
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
-from coeld.agent.api.openai.forms import Budget, FormatFields, ToolFields, form_of, tools_of
+from coeld.agent.api.openai.budgets import BUDGET_FIELDS, Budget, first_budget, nested_budgets
+from coeld.agent.api.openai.forms import FormatFields, ToolFields, form_of, tools_of
 from coeld.agent.api.openai.ignored import report, undeclared
 from coeld.agent.api.openai.limits import in_words
 from coeld.agent.api.openai.logit_bias import LogitBias, biases_of
 from coeld.agent.api.openai.messages import ChatMessage, conversation
 from coeld.agent.api.openai.nulls import Fields, present, without_nulls
-from coeld.agent.api.openai.unsupported import BUDGET_FIELDS, EVERYWHERE, NEUTRAL, REMEDIES
+from coeld.agent.api.openai.samplers import INFILL, sampler_fields, steps_of
+from coeld.agent.api.openai.unsupported import EVERYWHERE, NEUTRAL, REMEDIES
 from coeld.errors import BadRequest
 from coeld.wire.defaults import Defaults
 from coeld.wire.images import marks_in
@@ -73,6 +75,7 @@ AS_THEY_ARE: Final = (
 SHARED: Final = frozenset((
     *AS_THEY_ARE, *EVERYWHERE, "repetition_penalty", "repeat_penalty", "repeat_last_n", "seed",
     "stop", "echo", "logit_bias", "chat_template_kwargs", "x_coeld", *BUDGET_FIELDS,
+    "reasoning_budget_message", "samplers",
 ))  # fmt: skip
 """The other protocols accept, or refuse, these fields under the same name."""
 REPEAT_LAST_N: Final = 64
@@ -113,7 +116,7 @@ class OpenAiBody(FormatFields, kw_only=True):
     n: Annotated[int, Meta(ge=1, le=ANSWERS_MAX)] = 1
     max_tokens: Count | None = None
     max_completion_tokens: Count | None = None
-    n_predict: Count | None = None
+    n_predict: Annotated[int, Meta(ge=0, le=1 << 24)] | None = None
     temperature: Annotated[float, Meta(ge=0, le=2)] | None = None
     top_p: Share | None = None
     top_k: Annotated[int, Meta(ge=0, le=1 << 24)] | None = None
@@ -189,10 +192,13 @@ def parse(kind: Kind, body: bytes | dict[str, Any], ignored: Iterable[str] = ())
     `ignored` some fields. Raises BadRequest, naming the field."""
     given = json_object(body) if isinstance(body, bytes) else body
     value = present(given)
-    for name in UNSET:
+    for name in UNSET if kind == "chat" else (*UNSET, *BUDGET_FIELDS):
         if value.get(name) == -1:
             del value[name]
     refuse_unsupported(value, NEUTRAL[kind])
+    if steps := steps_of(value.pop("samplers", None) or ""):
+        value |= sampler_fields(steps, value)
+        ignored = [*ignored, f"samplers.{INFILL}"] if INFILL in steps else ignored
     params = typed(value, ChatBody) if kind == "chat" else typed(value, CompletionBody)
     options = params.stream_options
     if options and not params.stream:
@@ -211,7 +217,7 @@ def parse(kind: Kind, body: bytes | dict[str, Any], ignored: Iterable[str] = ())
             tools = typed(tool_fields, ToolFields)
             sources[0] |= tools_of(tools)
             ignored += [*undeclared(tool_fields, tools), *tools.unused()]
-        if (budget := params.x_coeld.reasoning_budget_tokens) is not None:
+        if (budget := first_budget(params.x_coeld.reasoning_budget_tokens)) is not None:
             sources[0]["reasoning_budget_tokens"] = budget
     reported = report(ignored)
     form = form_of(params, loads) if value.keys() & FORMAT_FIELDS else None
@@ -247,7 +253,9 @@ def _overrides(given: dict[str, Any], params: OpenAiBody, ask: GenerationRequest
 
 def shared(fields: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of another protocol's request that need no translation."""
-    return {name: value for name, value in fields.items() if name in SHARED}
+    return {name: value for name, value in fields.items() if name in SHARED} | nested_budgets(
+        fields
+    )
 
 
 def refuse_unsupported(value: dict[str, Any], neutral: dict[str, tuple[Any, ...]]) -> None:

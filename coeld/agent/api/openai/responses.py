@@ -6,6 +6,7 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct
 
+from coeld.agent.api.openai.budgets import without_nested_budgets
 from coeld.agent.api.openai.ignored import others, undeclared
 from coeld.agent.api.openai.messages import paragraphs
 from coeld.agent.api.openai.nulls import Fields, present
@@ -132,9 +133,10 @@ def references(fields: Json) -> tuple[str | None, set[str]]:
 def _ignored(
     fields: dict[str, Any], body: ResponsesBody, items: list[dict[str, Any]]
 ) -> Iterator[str]:
+    fields = without_nested_budgets(fields)
     yield from undeclared(fields, body, SHARED)
     yield from others(body.text, ("format", "verbosity"), "text.")
-    yield from others(body.reasoning, ("effort",), "reasoning.")
+    yield from others(fields.get("reasoning") or {}, ("effort",), "reasoning.")
     if {*body.include} - {LOGPROBS}:
         yield "include"
     for item in items:

@@ -24,7 +24,6 @@ EVERYWHERE: Final[dict[str, tuple[Any, ...]]] = {
     "lora": EMPTY,
     "mirostat": OFF,
     "n_probs": OFF,
-    "samplers": EMPTY,
     "tfs_z": ONE,
     "top_a": OFF,
     "top_n_sigma": (*OFF, -1, -1.0),
@@ -43,23 +42,15 @@ EVERYWHERE: Final[dict[str, tuple[Any, ...]]] = {
     "truncate_prompt_tokens": (),
     "use_beam_search": (False,),
 }
-BUDGET_FIELDS: Final = (
-    "reasoning_budget_tokens",
-    "thinking_budget_tokens",
-    "thinking_token_budget",
-)
-"""llama.cpp (the first two) and vLLM limit reasoning with these. Only a chat has reasoning."""
 NEUTRAL: Final = {
     "chat": EVERYWHERE | {"echo": (False,), "suffix": EMPTY, "add_special_tokens": (False,)},
-    "text": EVERYWHERE | {"add_special_tokens": (True,)} | dict.fromkeys(BUDGET_FIELDS, (-1,)),
+    "text": EVERYWHERE | {"add_special_tokens": (True,)},
 }
 """Maps each kind of request to its fields and their harmless values."""
 REMEDIES: Final = {
     "echo": "Only /v1/completions has it.",
     "prompt_logprobs": "Use echo and logprobs on /v1/completions.",
     "n_probs": "Use logprobs, or /completion.",
-    **dict.fromkeys(BUDGET_FIELDS, "Only a chat has a reasoning budget."),
     "mirostat": "Sample with temperature and min_p or top_p instead.",
-    "samplers": "temperature_last selects llama.cpp's usual order, and /completion takes samplers.",
     "lora": "Merge the LoRA adapter into its base model, and install that with `coeld model add`.",
 }

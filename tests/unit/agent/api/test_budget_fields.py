@@ -1,5 +1,6 @@
 """Every protocol, and an alias, can limit reasoning. Merely turning it on sets no limit."""
 
+import re
 from typing import Any
 
 import pytest
@@ -29,12 +30,24 @@ def ask(protocol: str, defaults: Defaults = NO_DEFAULTS, **fields: Any) -> Gener
         ({"thinking_budget_tokens": 50}, 50),
         ({"thinking_token_budget": 50}, 50),
         ({"thinking_token_budget": -1}, None),
+        ({"reasoning": {"max_tokens": 50}}, 50),
+        ({"thinking": {"type": "enabled", "budget_tokens": 50}}, 50),
+        ({"thinking": {"type": "enabled", "budget_tokens": 2**31 - 1}}, 1 << 24),
+        ({"x_coeld": {"reasoning_budget_tokens": 2**70}}, 1 << 24),
     ],
 )
 def test_a_request_overrides_the_budget_of_its_alias(protocol, fields, budget) -> None:
     alias = NO_DEFAULTS.updated({"reasoning_budget_tokens": "99"})
     found = ask(protocol, alias, **({"options": fields} if protocol == "ollama" else fields))
-    assert (budget_of(SWITCH_ONLY, found), "budget" in str(found.ignored_fields)) == (budget, False)
+    assert budget_of(SWITCH_ONLY, found) == budget
+    assert not re.search("budget|reasoning", str(found.ignored_fields))
+
+
+@pytest.mark.parametrize("protocol", BODIES)
+def test_every_protocol_takes_the_closing_sentence(protocol) -> None:
+    fields = {"reasoning_budget_message": ""}
+    found = ask(protocol, **({"options": fields} if protocol == "ollama" else fields))
+    assert (found.reasoning_budget_message, "budget" in str(found.ignored_fields)) == ("", False)
 
 
 @pytest.mark.parametrize(

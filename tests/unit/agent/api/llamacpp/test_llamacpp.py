@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from coeld.agent.api.llamacpp.answer import NativeCompletion
+from coeld.agent.api.llamacpp.combined import CombinedCompletion
 from coeld.agent.api.llamacpp.request import parse_completion, parse_infill
 from coeld.errors import BadRequest, EngineGone
 from coeld.wire.requests import Admitted, GenerationRequest, Logprob, SourceFile, TextDelta
@@ -65,7 +66,7 @@ def test_a_prompt_has_many_forms(given: Any, prompts: list) -> None:
         ({"samplers": ["min_p", "top_k"]}, "samplers"),
         ({"samplers": ["novel"]}, "samplers"),
         ({"n_probs": 21}, "n_probs"),
-        ({"reasoning_budget_tokens": 5}, "reasoning_budget_tokens"),
+        ({"samplers": [1]}, "samplers"),
         ({"logit_bias": [[1, True]]}, "logit_bias"),
     ],
 )
@@ -79,6 +80,7 @@ def test_what_cannot_be_honoured_is_refused_by_name(fields: dict, param: str) ->
     ("fields", "expected"),
     [
         ({}, {"temperature_last": True, "max_tokens": None, "top_k": None}),
+        ({"reasoning_budget_tokens": 5}, {"ignored_fields": ("reasoning_budget_tokens",)}),
         ({"ignore_eos": True}, {"bans_eos": True}),
         ({"n_predict": 0}, {"max_tokens": 0}),
         ({"n_predict": -1, "max_tokens": 5}, {"max_tokens": None}),
@@ -126,3 +128,35 @@ def test_several_answers_are_a_list_of_the_fields_asked_for() -> None:
         for said in Admitted(12), TextDelta(text), DONE:
             exchange.take(said)
     assert exchange.whole() == [{"content": text, "timings/predicted_n": 3} for text in "ab"]
+
+
+def combined(**fields: Any) -> tuple[CombinedCompletion, bytes]:
+    exchange = CombinedCompletion(json.dumps({"prompt": "Once", "n": 2} | fields).encode())
+    exchange.asks = exchange.parsed.asks
+    exchange.begin("1", 0, "tiny")
+    said = [one for text in "ab" for one in (Admitted(12), TextDelta(text), DONE)]
+    return exchange, exchange.alive() + b"".join(map(exchange.take, said)) + exchange.end()
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_openai"),
+    [
+        ({}, True),
+        ({"top_k": 5, "n_predict": None}, True),
+        ({"model": "tiny", "cache_prompt": True}, True),
+        ({"n_predict": 3, "min_keep": 5}, True),
+        ({"model": "tiny", "n_predict": 3}, False),
+        ({"cache_prompt": True, "echo": True}, False),
+        ({"prompt": [1, "a"], "echo": True}, False),
+    ],
+)
+def test_completions_has_both_formats_and_the_body_decides_conflicts(fields, is_openai) -> None:
+    whole = combined(**fields)[0].whole()
+    results = [whole] if is_openai else whole
+    assert [choice["text"] for one in results for choice in one["choices"]] == ["a", "b"]
+    data = combined(**fields, stream=True)[1]
+    assert data.endswith(b"[DONE]\n\n") == is_openai
+    chunks = [json.loads(line[6:]) for line in data.splitlines() if line.startswith(b"data: {")]
+    assert [one["content"] for one in chunks] == ["", "a", "", "b", ""]
+    for one in *results, *chunks:
+        assert one["choices"][0].items() >= {"text": one["content"], "index": one["index"]}.items()

@@ -38,16 +38,17 @@ LETTERS: Final = {
 NAMES: Final = {"temp": "temperature", "nucleus": "top_p", "typical": "typ_p", "typ": "typ_p"}
 
 
-def steps_of(chain: str | list[str]) -> list[str]:
+def steps_of(chain: object) -> list[str]:
+    """Raises BadRequest."""
     if isinstance(chain, str):
         return [LETTERS.get(letter, letter) for letter in chain]
+    if not (isinstance(chain, list) and all(isinstance(name, str) for name in chain)):
+        raise BadRequest("samplers: give a list of names, or a string of letters.", "samplers")
     return [NAMES.get(name, name.replace("-", "_")) for name in chain]
 
 
 def sampler_fields(steps: list[str], given: dict[str, Any]) -> dict[str, Any]:
     """Return the fields that replace those `given`. Raises BadRequest."""
-    if not steps:
-        return {"temperature_last": given.get("temperature_last", True)}
     if unknown := {*steps} - {*OFF, *IDLE, INFILL}:
         raise BadRequest(f"samplers: {min(unknown)[:64]!r} is not supported.", "samplers")
     fields = {name: off for step in OFF.keys() - {*steps} for name, off in OFF[step].items()}
