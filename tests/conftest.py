@@ -54,6 +54,7 @@ WITH_DAEMONS = (
     "tests/faults/",
     "tests/fuzz/",
     "tests/promises/test_device.py",
+    "tests/promises/test_releases.py",
 )
 UNGUARDED = "tests/installed/", "tests/netlab/"
 """Their daemons have default deadlines and no loop guard: they are installed, or run in a lab."""

@@ -11,9 +11,10 @@ from typing import Any
 KINDS = {str: "text", bool: "truth", int: "number", float: "number", dict: "object", list: "list"}
 
 
-def keys_of(value: Any, where: str = "") -> set[str]:
-    """Every path below `value` with the kind of what is there; null has the kind "any"."""
-    return set(_walk(value, where))
+def keys_of(value: Any, where: str = "", tags: tuple[str, ...] = ()) -> set[str]:
+    """Every path below `value` with the kind of what is there; null has the kind "any". Paths
+    that end in one of `tags` also give their value, as in "a.type = text"."""
+    return set(_walk(value, where, tags))
 
 
 def missing(promised: Iterable[str], found: set[str]) -> list[str]:
@@ -28,13 +29,15 @@ def missing(promised: Iterable[str], found: set[str]) -> list[str]:
     ]
 
 
-def _walk(value: Any, where: str) -> Iterator[str]:
+def _walk(value: Any, where: str, tags: tuple[str, ...]) -> Iterator[str]:
     if where:
         yield f"{where}: {KINDS.get(type(value), 'any')}"
+    if isinstance(value, str | int) and f".{where}".endswith(tags):
+        yield f"{where} = {value}"
     if isinstance(value, dict):
         for name, inner in value.items():
             name = "*" if re.fullmatch("[0-9a-f]{16}", name) else name
-            yield from _walk(inner, f"{where}.{name}".lstrip("."))
+            yield from _walk(inner, f"{where}.{name}".lstrip("."), tags)
     elif isinstance(value, list):
         for inner in value:
-            yield from _walk(inner, f"{where}[]")
+            yield from _walk(inner, f"{where}[]", tags)

@@ -19,6 +19,9 @@ from coeld.store.store import Store
 from coeld.ui.cli import main, parser_for
 from lab.models.importing import linked
 from tests.harness.json_keys import keys_of, missing
+from tests.harness.recorded.client import outcome_of
+from tests.harness.recorded.recordings import unlisted_losses
+from tests.harness.recorded.scene import run_name, write_run_files
 
 HERE = Path(__file__).parent
 UNITS = HERE.parents[1] / "systemd"
@@ -49,10 +52,8 @@ def test_commands_take_what_they_took(command: str, promised: dict[str, Any]) ->
 def folder(tmp_path_factory: pytest.TempPathFactory, tiny_gguf: Path, tiny_store: Store) -> Path:
     """Where the runs below begin: a model, its file, a text, a configuration with a mistake."""
     place = tmp_path_factory.mktemp("runs")
-    (place / "tiny.gguf").symlink_to(tiny_gguf)
+    write_run_files(place, tiny_gguf)
     linked(tiny_store, place / "store")
-    (place / "text.txt").write_text("the cat sat on the mat. " * 40)
-    (place / "agent.toml").write_text("[engine]\nthread = 1\n")
     return place
 
 
@@ -79,6 +80,7 @@ def test_runs_end_as_they_did(
     assert status == promised["status"]
     if "keys" in promised:
         assert not missing(promised["keys"], keys_of(json.loads(output)))
+    assert unlisted_losses({run_name(promised): outcome_of(words, status, output)}) == []
 
 
 @pytest.mark.parametrize(("key", "promised"), read("configuration.json").items())
