@@ -45,6 +45,7 @@ VOCABULARY = (
     "facts",
     "kv_bits",
     "lot_sets",
+    "sections",
     "layout",
     "shares",
     "demand",

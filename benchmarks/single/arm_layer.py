@@ -22,7 +22,8 @@ from benchmarks.single.arm_model import (
 from coeld.planning.shape import Layers, ShapeFile, parse_shape
 from coeld.planning.toml_file import shipped
 from coeld.sizing.facts import BATCH_TOKENS_MAX, SUM_BITS
-from coeld.store.shape import Attention, DeltaNet, layer_cache, mixer_shards
+from coeld.store.caches import layer_cache, mixer_shards
+from coeld.store.shape import Attention, DeltaNet
 from coeld.store.slices import divide, shared_slice_count
 from coeld.store.tile_formats import TILE_FORMATS
 

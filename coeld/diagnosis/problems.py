@@ -43,7 +43,7 @@ def lost_weights(demand: ModelDemand, present: Sequence[Offer], gone: Sequence[O
 
 
 def lost_table(demand: ModelDemand, present: Sequence[Offer], gone: Sequence[Offer]) -> str:
-    """Explain that parts of the model's n-gram table are on no present device, or return ""."""
+    """Explain that parts of the model's embedding table are on no present device, or return ""."""
     tables = _tables(demand, present)
     if not tables or any(offer.model.opening for offer in present):
         return ""
@@ -56,14 +56,14 @@ def lost_table(demand: ModelDemand, present: Sequence[Offer], gone: Sequence[Off
         f"Bring back {_names(had)}, or repair" if had else "Start a device that has it, or repair"
     )
     return (
-        f"No present device has {_size(lost, own)} of the n-gram table of {demand.name}."
+        f"No present device has {_size(lost, own)} of the embedding table of {demand.name}."
         f" {remedy} the model: run its `coeld model add` again"
     )
 
 
 def table_at_risk(demand: ModelDemand | None, present: Sequence[Offer]) -> str:
-    """Explain that only one of several devices has parts of the model's n-gram table, and that the
-    others have no room for them; or return ""."""
+    """Explain that only one of several devices has parts of the model's embedding table, and that
+    the others have no room for them; or return ""."""
     tables = _tables(demand, present) if demand else []
     once = twice = 0
     for _, table in tables:
@@ -74,7 +74,7 @@ def table_at_risk(demand: ModelDemand | None, present: Sequence[Offer]) -> str:
     if not lacking or not all(table.full for _, table in lacking):
         return ""
     return (
-        f"{_size(single, lacking[0][1])} of the n-gram table is on one device only, and answers"
+        f"{_size(single, lacking[0][1])} of the embedding table is on one device only, and answers"
         " stop if that fails. Free disk space or raise device.disk_mb on"
         f" {_names([offer for offer, _ in lacking])}"
     )

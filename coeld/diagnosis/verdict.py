@@ -171,7 +171,9 @@ def _impairments(status: DaemonStatus, now: float) -> Iterator[Verdict]:
         summary = f"Some weights cannot be loaded on {_names(failing)}."
         yield Verdict("degraded", summary, "If this lasts, run `coeld doctor` there.")
     if at_risk := status.node.table_at_risk:
-        summary = f"The disks are too small for a second copy of {_model(status)}'s n-gram table."
+        summary = (
+            f"The disks are too small for a second copy of {_model(status)}'s embedding table."
+        )
         yield Verdict("degraded", summary, as_sentence(at_risk))
     if status.node.routes.requantized:
         summary = f"Memory is short, so parts of {_model(status)} run in 4 bits: answers are worse."

@@ -189,6 +189,6 @@ def _write_parts(
         )
         del blobs  # the head's blob is large
         if calibration is not None:
-            journal.save_state(calibration.layers, calibration.states.tobytes())
-        plan.checkpoint.release()
+            journal.save_state(calibration.layers, calibration.saved())
+        plan.checkpoint.release(plan.reread)
     return [journal.parts[part] for part in layers]

@@ -1,11 +1,12 @@
-"""Finds the n-gram table of Qwen4 in a checkpoint, and streams it into the store part by part.
+"""Finds a model's embedding table in a checkpoint, and streams it into the store part by part.
 
-A GGUF file has the table as one tensor and the hash's constants as metadata. A Hugging Face folder
-has it in shards of consecutive rows, and the constants as tensors.
+A GGUF file has Qwen4's table as one tensor and the hash's constants as metadata. A Hugging Face
+folder has it in shards of consecutive rows, and the constants as tensors. Per-layer embeddings are
+one tensor, each of whose rows becomes a row for each layer.
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 import gguf
@@ -48,26 +49,34 @@ class NgramImport:
     """Imports a table. It reads no rows until `run`. Raises BadModelFile."""
 
     def __init__(
-        self, source: Checkpoint, ngrams: Ngrams, vocab: int, precision: Precision
+        self,
+        source: Checkpoint,
+        shards: Sequence[str],
+        fields: dict[str, Any],
+        precision: Precision,
+        check: Callable[[NgramTable], None] = lambda _table: None,
     ) -> None:
-        self._source = source
-        self._shards = _shards(source, ngrams.head_dim)
-        self._kept = source.tensors[self._shards[0]].type
-        self._type = _stored_type(self._kept, ngrams.head_dim, precision)
-        fields = {field: _constant(source, *names) for field, names in CONSTANTS.items()} | {
-            "eos_token": ngrams.eos_token,
-            "dim": ngrams.head_dim,
+        """`shards` name the tensors with the rows, and `fields` are those of NgramTable that the
+        source decides. `check` may raise ValueError."""
+        self._source, self._shards, dim = source, shards, fields["dim"]
+        self._split: int = source.tensors[shards[0]].shape[1] // dim
+        """A row of the source has this many rows of the table."""
+        self._kept = source.tensors[shards[0]].type
+        self._type = _stored_type(self._kept, dim, precision)
+        stored = {
             "type": self._type,
-            "row_bytes": _row_bytes(self._type, ngrams.head_dim),
-            "part_pages": ngram_table.PART_PAGES,
+            "row_bytes": _row_bytes(self._type, dim),
+            "part_pages": self._aligned(ngram_table.PART_PAGES),
             "parts": (),
         }
         try:
-            self._table = table = convert(fields, NgramTable)
-            check_hash(table, ngrams, vocab)
+            self._table = table = convert(fields | stored, NgramTable)
+            check(table)
         except (ValidationError, ValueError) as exc:
-            raise unusable(source.source, "model", f"its n-gram hash is invalid ({exc})") from exc
-        if (rows := sum(source.tensors[name].shape[0] for name in self._shards)) < table.rows:
+            what = "n-gram hash" if "multipliers" in fields else "embedding table"
+            raise unusable(source.source, "model", f"its {what} is invalid ({exc})") from exc
+        rows = self._split * sum(source.tensors[name].shape[0] for name in shards)
+        if rows < table.rows:
             what = f"its n-gram table has {rows} rows, and its hash needs {table.rows}"
             raise unusable(source.source, "model", what)
         self.installed_bytes = table.bytes
@@ -80,7 +89,7 @@ class NgramImport:
         ModelError."""
         table, parts = self._table, []
         for number, first in enumerate(range(0, table.rows, table.part_rows)):
-            progress(number * table.part_pages * PAGE_BYTES, table.bytes, "n-gram table")
+            progress(number * table.part_pages * PAGE_BYTES, table.bytes, "embedding table")
             name, stop = f"n-gram table {number}", min(first + table.part_rows, table.rows)
             if name not in journal.parts:
                 journal.record(name, [store.put(self._part(first, stop).reshape(-1).data)])
@@ -92,8 +101,10 @@ class NgramImport:
 
     def embeddings(self, tokens: Sequence[int]) -> Floats:
         """Return the n-gram embeddings of a text from the source. Raises ModelError."""
-        distinct, places = np.unique(row_ids(self._table, (), tokens), return_inverse=True)
-        rows = [self._source.read(*next(self._ranges(at, at + 1))) for at in distinct.tolist()]
+        ids = row_ids(self._table, (), tokens)[:, :: self._split]
+        distinct, places = np.unique(ids, return_inverse=True)
+        ranges = (next(self._ranges(at, at + self._split)) for at in distinct.tolist())
+        rows = [self._source.read(*each) for each in ranges]
         return np.concatenate(rows)[places].reshape(len(tokens), -1)
 
     def _part(self, first: int, stop: int) -> Bytes:
@@ -102,16 +113,23 @@ class NgramImport:
         pages = np.zeros((-(-(stop - first) // page_rows), PAGE_BYTES), np.uint8)
         strides = PAGE_BYTES, row_bytes, 1
         places: Bytes = np.ndarray((len(pages), page_rows, row_bytes), "u1", pages, strides=strides)
-        for start in range(first, stop, STEP_PAGES * page_rows):
-            end = min(start + STEP_PAGES * page_rows, stop)
+        step = self._aligned(STEP_PAGES) * page_rows
+        for start in range(first, stop, step):
+            end = min(start + step, stop)
             rows = np.concatenate([self._rows(*each) for each in self._ranges(start, end)])
+            rows = rows.reshape(-1, row_bytes)
             places[np.divmod(np.arange(start - first, end - first), page_rows)] = rows
         numbered = enumerate(pages[:, :PAYLOAD_BYTES], first // page_rows)
         pages[:, PAYLOAD_BYTES:].view("<u4")[:, 0] = [crc32(page.data, n) for n, page in numbered]
         return pages
 
+    def _aligned(self, pages: int) -> int:
+        """Return about so many pages, which hold whole rows of the source."""
+        return max(1, pages // self._split) * self._split
+
     def _ranges(self, first: int, stop: int) -> Iterator[tuple[str, int, int]]:
         """Yield the shards that hold these rows of the table, each with its own first and stop."""
+        first, stop = first // self._split, stop // self._split
         for name in self._shards:
             count = self._source.tensors[name].shape[0]
             if first < count and stop > 0:
@@ -139,8 +157,21 @@ class NgramImport:
 
 def ngram_import(plan: Blueprint, precision: Precision) -> NgramImport | None:
     """Return the import of a model's table, or None if it has none. Raises BadModelFile."""
-    ngrams = plan.shape.ngrams
-    return NgramImport(plan.checkpoint, ngrams, plan.shape.vocab, precision) if ngrams else None
+    source, shape = plan.checkpoint, plan.shape
+    if plan.layer_table:
+        fields = {"head_rows": (shape.vocab,) * shape.layers, "dim": shape.layer_embedding}
+        return NgramImport(source, [plan.layer_table.name], fields, precision)
+    return hashed_import(source, shape.ngrams, shape.vocab, precision) if shape.ngrams else None
+
+
+def hashed_import(
+    source: Checkpoint, ngrams: Ngrams, vocab: int, precision: Precision
+) -> NgramImport:
+    """Return the import of a table of n-grams. Raises BadModelFile."""
+    shards = _shards(source, ngrams.head_dim)
+    fields = {field: _constant(source, *names) for field, names in CONSTANTS.items()}
+    fields |= {"eos_token": ngrams.eos_token, "dim": ngrams.head_dim}
+    return NgramImport(source, shards, fields, precision, lambda t: check_hash(t, ngrams, vocab))
 
 
 def stored_embeddings(table: NgramTable, store: Store, tokens: Sequence[int]) -> Floats:
@@ -193,6 +224,8 @@ def _stored_type(kept: str, dim: int, precision: Precision) -> str:
     like the experts, and 4 if the experts have fewer than 8."""
     bits = precision.bits or DEFAULT_BITS
     wanted = "F32" if bits == 32 or dim % 32 else "Q8_0" if bits == 8 else "Q4_0"
+    if kept and dim % block_size(kept)[0]:
+        return wanted
     if kept and (precision.bits is None or _row_bytes(kept, dim) <= _row_bytes(wanted, dim)):
         return kept
     return wanted

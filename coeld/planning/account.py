@@ -75,6 +75,7 @@ class Account:
             self._attention(),
             self._experts(),
             self._head(),
+            self._table(),
             self._calls(),
             self._all_reduces(),
             self._preloading(),
@@ -132,6 +133,11 @@ class Account:
         last_ranks = ranks(self._route[-1])
         nodes = last_ranks if self._asker in last_ranks else [self._asker]
         return self._memory_part("head", self.cost.head, _mb(size), size, nodes)
+
+    def _table(self) -> TimeRow:
+        reads, us = self._demand.table.reads if self._demand.table else 1, self.cost.table // 1000
+        source = "estimated from the disk's speed, with 1,500 random reads a second for 80 MB/s"
+        return TimeRow("embedding table on disk", us, f"{reads} pages × {us // reads} µs", source)
 
     def _memory_part(
         self,

@@ -195,7 +195,9 @@ def matrix_types(quant: str, matrices: Sequence[FileMatrix], routed: bool, size:
 
 def _of_recipe(recipe: Recipe, matrix: FileMatrix, layers: int) -> str:
     kind, *rules = recipe
-    name = matrix.name.removeprefix("shared_")
+    if matrix.name == "ple_in":  # files have it in 16 bits, which an import rounds
+        return "Q8_0"
+    name = "head" if matrix.name == "layer_table" else matrix.name.removeprefix("shared_")
     if name == "head" and kind != "Q8_0":
         kind = "Q6_K"
     for rule in rules:

@@ -36,8 +36,9 @@ from coeld.settings.text_files import read_text
 from coeld.settings.toml_text import Line, parse_toml
 from coeld.sizing.facts import ModelDemand, TableDemand
 from coeld.sizing.kv_bits import family_kv_bits
+from coeld.store.caches import layer_cache, mixer_shards, state_bytes
 from coeld.store.fields import Matrices
-from coeld.store.ngram_table import stored_bytes
+from coeld.store.ngram_table import layer_table_demand, stored_bytes
 from coeld.store.qwen4 import GATES, Ngrams, Streams
 from coeld.store.shape import (
     BLOCKS,
@@ -52,17 +53,15 @@ from coeld.store.shape import (
     Shape,
     activation_bytes,
     head_form,
-    layer_cache,
     matrix_bytes,
     mixer_matrices,
-    mixer_shards,
     mixer_weights,
-    state_bytes,
     trunk_format,
     trunk_matrices,
 )
 from coeld.store.slices import divide
 from coeld.store.store import Store
+from coeld.store.tail import is_valid_tail, tail_demand
 from coeld.store.tensors import NGRAM_NORMS
 from coeld.store.tile_formats import RUN, TILE_FORMATS, TileFormat
 
@@ -78,9 +77,11 @@ HUB: Final = "hf:"
 SIZES: Final = (
     *("layers", "hidden", "heads", "kv_heads", "head_dim", "vocab"),
     *("experts", "top_k", "expert_width", "shared_width", "dense_layers", "dense_width"),
-    *("streams", "ngrams", "post_norms"),
+    *("streams", "ngrams", "post_norms", "layer_embedding", "tail_widening"),
 )
 """A shape here has these fields in common with that of a stored model."""
+TABLES: Final = "table", "layer_table"
+"""These matrices stay on disk, in the blocks of their file."""
 DRAFTING_FAMILIES: Final = "qwen3_next", "qwen3_5", "qwen4"
 """The checkpoints of families whose names begin like this have a draft head."""
 METADATA_BYTES_PER_TOKEN: Final = 40
@@ -142,7 +143,8 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
     post_norms: bool = False
     """Sums are normed before they join the residual stream, as in Gemma 4."""
     mixers: tuple[Layers, ...] = ()
-    """These cover all layers, if their mixers differ. Each kind is taken to be spread evenly."""
+    """These cover all layers, if their mixers differ. Each kind is taken to be spread evenly, and
+    those that share a KV cache to come last."""
     dense_layers: Annotated[int, Meta(ge=0, le=1024)] = 0
     """This many layers at the start have a block of `dense_width` neurons in place of experts."""
     dense_width: Annotated[int, Meta(ge=0, le=1 << 20)] = 0
@@ -150,6 +152,9 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
     ngrams: Ngrams | None = None
     ngram_rows: Annotated[int, Meta(ge=0, le=1 << 40)] = 0
     """The n-gram table has this many rows for each of its heads."""
+    layer_embedding: Annotated[int, Meta(ge=0, le=512)] = 0
+    tail_widening: Count = 1
+    """coeld.store.shape explains these two."""
     context_max: Annotated[int, Meta(ge=1, le=1 << 40)] = 1 << 20
     """The model was trained for this many tokens."""
     published: Annotated[tuple[Published, ...], Meta(max_length=16)] = ()
@@ -164,7 +169,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
         head = _bytes_per_weight(*head_form(self.hidden, trunk_bits))
         own = dict.fromkeys(EXPERT, _bytes_per_weight(bits, block))
         own |= {"head": head, "embedding": head}
-        own["table"] = 4 if bits == 32 else BITS["Q8_0" if bits == 8 else "Q4_0"] / 8
+        own |= dict.fromkeys(TABLES, 4 if bits == 32 else BITS["Q8_0" if bits == 8 else "Q4_0"] / 8)
         layers = range(self.dense_layers, self.layers) if bits == STORED_BITS else ()
         activation_block = RUN if trunk_format(trunk_bits) else block
         storage = _Storage(
@@ -187,8 +192,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
         types = self.file_types(quant, file_bytes)
         formats = {key: TILE_FORMATS[kind] for key, kind in types.items()}
         sizes = {key: _tiled_bytes(fmt) for key, fmt in formats.items()}
-        if self.ngrams:  # it keeps the file's blocks
-            sizes[OUTSIDE, "table"] = BITS[types[OUTSIDE, "table"]] / 8
+        sizes |= {key: BITS[kind] / 8 for key, kind in types.items() if key[1] in TABLES}
         routed = range(self.dense_layers, self.layers)
         wide = (at for at in routed if all(formats[at, n].bits == STORED_BITS for n in EXPERT))
         storage = _Storage(
@@ -221,21 +225,24 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def matrices(self) -> list[FileMatrix]:
         """List the matrices that a file quantizes. A tied embedding is the head."""
-        h, width = self.hidden, self.expert_width
+        h, shape = self.hidden, self.stored
         ends = [("head", self.vocab, h), *self._output_gates]
         ends += [] if self.tied else [("embedding", self.vocab, h)]
         if self.ngrams:
             ends.append(("table", self.ngrams.heads * self.ngram_rows, self.ngrams.head_dim))
-        neurons = self.experts * width
-        experts = ("gate", neurons, h), ("up", neurons, h), ("down", self.experts * h, width)
+        elif self.layer_embedding:
+            ends.append(("layer_table", self.layers * self.vocab, self.layer_embedding))
         found = [FileMatrix(OUTSIDE, *matrix) for matrix in ends]
         for layer, trunk in enumerate(self._trunks):
+            width = shape.of_layer(layer).expert_width
+            neurons = self.experts * width
+            experts = ("gate", neurons, h), ("up", neurons, h), ("down", self.experts * h, width)
             routed = experts if layer >= self.dense_layers else ()
             found += (FileMatrix(layer, *matrix) for matrix in (*trunk, *routed))
         return found
 
     def _demand(self, storage: _Storage, asked: int | None) -> ModelDemand:
-        h, mixers = self.hidden, self._mixers
+        h, mixers, shape = self.hidden, self._mixers, self.stored
         cut = divide(self, storage.down_block, asked)
         slices, stripes = cut.slices, cut.stripes
         weights = 3 * h * cut.width * stripes
@@ -243,8 +250,9 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
         dense = self._trunk_bytes(storage, SHARED)[: self.dense_layers]
         stored, requantized = ([ceil(size / lots) for size in dense] for _ in range(2))
         for layer in range(self.dense_layers, self.layers):
-            stored.append(int(weights * sum(storage.sizes[layer, name] for name in EXPERT) / 3))
-            requantized.append(int(weights * storage.requantized.get(layer, 0)) or stored[-1])
+            own = weights * (self.tail_widening if layer >= shape.tail_start else 1)
+            stored.append(int(own * sum(storage.sizes[layer, name] for name in EXPERT) / 3))
+            requantized.append(int(own * storage.requantized.get(layer, 0)) or stored[-1])
         lot_bytes = ceil(sum(stored) / self.layers)
         by_layer = tuple(tuple((size,) * lots for size in each) for each in (stored, requantized))
         sharded = self._trunk_bytes(storage, SHARDED)
@@ -279,6 +287,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
             slices=slices if self.experts > 1 else 1,
             stripes=stripes,
             post_norms=self.post_norms,
+            tail=tail_demand(shape, sharded),
             state_bytes=sum(map(state_bytes, mixers)),
             draft_head_bytes=layer_bytes if self.family.startswith(DRAFTING_FAMILIES) else 0,
             expert_sizes=by_layer if len(set(stored)) > 1 else (),
@@ -315,6 +324,9 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def _with_table(self, demand: ModelDemand, storage: _Storage) -> ModelDemand:
+        if self.layer_embedding:
+            row_bytes = ceil(self.layer_embedding * storage.sizes[OUTSIDE, "layer_table"])
+            return replace(demand, table=layer_table_demand(self.vocab, self.layers, row_bytes))
         if (ngrams := self.ngrams) is None:
             return demand
         row_bytes = ceil(ngrams.head_dim * storage.sizes[OUTSIDE, "table"])
@@ -323,12 +335,17 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
         return replace(demand, table=TableDemand(ngrams.layer, size, ngrams.heads, cached))
 
     @property
-    def _trunks(self) -> list[Matrices]:
-        """List each layer's matrices without the experts, as the store names them."""
+    def stored(self) -> Shape:
+        """Return its sizes as those of a stored model, with whole experts."""
         sizes = {name: getattr(self, name) for name in (*SIZES, "family", "context_max")}
-        shape = Shape(
+        return Shape(
             norm_epsilon=1, rope=Rope(()), attention_scale=1, mixers=(*self._mixers,), **sizes
         )
+
+    @property
+    def _trunks(self) -> list[Matrices]:
+        """List each layer's matrices without the experts, as the store names them."""
+        shape = self.stored
         return [trunk_matrices(shape, True, layer) for layer in range(self.layers)]
 
     @property
@@ -340,12 +357,13 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
         plain = Layers(self.layers, Attention(self.heads, self.kv_heads, self.head_dim, 0))
         kinds = self.mixers or [plain]
         places = [((n + 1) / each.count, each.mixer) for each in kinds for n in range(each.count)]
-        return [mixer for _place, mixer in sorted(places, key=lambda pair: pair[0])]
+        spread = [mixer for _place, mixer in sorted(places, key=lambda pair: pair[0])]
+        return sorted(spread, key=lambda mixer: isinstance(mixer, Attention) and mixer.shares_kv)
 
     @property
     def _widths(self) -> tuple[int, ...]:
         outputs = (mixer_matrices(mixer, self.hidden)[-1][2] for mixer in self._mixers)
-        blocks = self.expert_width, self.shared_width, self.dense_width
+        blocks = self.expert_width, self.shared_width, self.dense_width, self.layer_embedding
         gates = self.streams.rank if self.streams else 0, self.ngrams.width if self.ngrams else 0
         return self.hidden, *outputs, *blocks, *gates
 
@@ -375,6 +393,8 @@ def _check(shape: ShapeFile) -> None:
         raise ConfigError(f"layers = {shape.layers}: must be the sum of the counts of [[mixers]].")
     if shape.ngrams and (shape.ngrams.layer >= shape.layers or not shape.ngram_rows):
         raise ConfigError("[ngrams]: its layer must be less than layers, and ngram_rows be set.")
+    if not is_valid_tail(shape.stored):
+        raise ConfigError("shares_kv: needs post_norms, and an equal mixer that does not share.")
     if shape.dense_layers >= shape.layers:
         raise ConfigError(f"dense_layers = {shape.dense_layers}: must be less than layers.")
 

@@ -168,10 +168,13 @@ class LayerCache(NamedTuple):
     indexer: IndexCache | None = None
     carriers: int = 1
     """This many lots carry each shard (coeld.sizing.shares)."""
+    shared_bytes: int = 0
+    """A layer of the tail keeps nothing, and reads this much of a token in its source's cache."""
 
     def attended(self, context_tokens: int, kv_bits: int = 16) -> tuple[int, int]:
         """Return the bytes that one token reads, and its multiply-adds."""
-        size, seen = self.token_bytes, min(context_tokens, self.window or context_tokens)
+        size = self.token_bytes or self.shared_bytes
+        seen = min(context_tokens, self.window or context_tokens)
         index_bytes = index_work = 0
         if index := self.indexer:
             size, seen = size - index.token_bytes, min(seen, index.budget)
@@ -183,14 +186,26 @@ class LayerCache(NamedTuple):
 
 
 class TableDemand(NamedTuple):
-    """Describes an n-gram table, which stays on disk."""
+    """Describes a table of n-grams or of per-layer embeddings, which stays on disk."""
 
     layer: int
     disk_bytes: int
     reads: int
-    """A token reads this many rows, each from another page."""
+    """A token reads this many pages."""
     token_bytes: int
     """Every rank of that layer keeps this much of a token's rows in its KV cache."""
+
+
+class Tail(NamedTuple):
+    """Describes the last layers, which a prompt skips (coeld.store.tail)."""
+
+    start: int
+    last_border: int
+    """No stage begins after this layer."""
+    attention_bytes: int
+    attention_weights: int
+    widening: int
+    """Its experts have this multiple of `ModelDemand.expert_weights`."""
 
 
 @dataclass(frozen=True)
@@ -246,6 +261,7 @@ class ModelDemand:
     """These cover one layer's gates of the streams, which are part of `trunk_bytes`. In prefill the
     ranks of a group compute them for different tokens."""
     table: TableDemand | None = None
+    tail: Tail | None = None
     dense_layers: int = 0
     """So many leading layers have no routed experts. Their lots are parts of one block."""
     post_norms: bool = False
@@ -341,19 +357,17 @@ class ModelDemand:
         """Return the stored bytes of the lots that fit in a room once they are requantized."""
         return room_bytes // (self.requantized_lot_bytes or self.lot_bytes) * self.lot_bytes
 
-    def attended(self, context_tokens: int) -> tuple[int, int]:
-        """Return the KV cache's bytes that one token reads in all layers, and its multiply-adds."""
-        layers = [cache.attended(context_tokens, self.kv_bits) for cache in self.caches]
-        return sum(size for size, _ in layers), sum(work for _, work in layers)
+    def attended(self, context_tokens: int, layers: range | None = None) -> tuple[int, int]:
+        """Return the KV cache's bytes that one token reads in these layers, by default in all, and
+        its multiply-adds."""
+        caches = self.caches[layers.start : layers.stop] if layers else self.caches
+        each = [cache.attended(context_tokens, self.kv_bits) for cache in caches]
+        return sum(size for size, _ in each), sum(work for _, work in each)
 
-    def prefill_work(self, first: int, stop: int) -> int:
-        """Estimate the multiply-adds for these positions of a prompt. Later tokens cost more,
-        because they attend to all earlier ones."""
-        attention = (self.attention_weights or self.attention_bytes) + self.gate_weights
-        experts = self.used * (self.expert_weights or self.expert_bytes)
-        _, scores = self.attended((first + stop) // 2)
-        scores = scores * SCORE_PERCENT[self.kv_bits] // 100
-        return (stop - first) * (self.layers * (attention + experts) + scores)
+    @property
+    def last_border(self) -> int:
+        """Return the last layer at which a stage may begin."""
+        return self.tail.last_border if self.tail else self.layers - 1
 
     @property
     def chunk_tokens(self) -> int:

@@ -40,16 +40,17 @@ def parameter_count(manifest: Manifest) -> int:
     for layer in range(shape.layers):
         count += sum(n * k for _, n, k in trunk_matrices(shape, layer=layer))
         count += shape.routed * shape.hidden if shape.routes(layer) else 0
-    experts = shape.experts * (shape.layers - shape.dense_layers)
-    return count + experts * sum(n * k for _, n, k in expert_matrices(shape))
+    for layer in range(shape.dense_layers, shape.layers):
+        count += shape.experts * sum(n * k for _, n, k in expert_matrices(shape.of_layer(layer)))
+    return count
 
 
 def quantization(manifest: Manifest) -> str:
     """Name the most common format of the experts: a GGUF type, Q<bits> or F32."""
     copies = Counter(id(ref.tensors) for ref in manifest.expert_blobs() if not ref.empty)
-    ref = max(manifest.kinds_of_experts(), key=lambda ref: copies[id(ref.tensors)])
+    shape, ref = max(manifest.shaped_experts(), key=lambda kind: copies[id(kind[1].tensors)])
     if ref.empty:
         return ""
-    name, n, k = expert_matrices(manifest.shape, ref.tiled)[0]
+    name, n, k = expert_matrices(shape, ref.tiled)[0]
     bits = matrix_form(ref, name, n, k).bits
     return ref.tensors[f"{name}.w"].layout or ("F32" if bits == 32 else f"Q{bits}")

@@ -35,13 +35,14 @@ def footprint(manifest: Manifest) -> list[BlobTotals]:
         parts.insert(0, _part("embedding", [manifest.embedding], Fraction(1, shape.vocab)))
     parts.append(_part("trunk layers", manifest.trunk))
     widths: dict[str, list[BlobRef]] = defaultdict(list)
-    for ref in (ref for ref in manifest.expert_blobs() if not ref.empty):
-        names = {form_name(ref, *matrix) for matrix in expert_matrices(shape, ref.tiled)}
-        widths[" and ".join(sorted(names))].append(ref)
+    for layer in range(shape.dense_layers, shape.layers):
+        for ref in manifest.experts[layer]:
+            matrices = expert_matrices(shape.of_layer(layer), ref.tiled)
+            widths[" and ".join(sorted({form_name(ref, *each) for each in matrices}))].append(ref)
     used = Fraction(shape.top_k, shape.experts)
     parts += [_part(f"experts, {name}", widths[name], used) for name in sorted(widths)]
     if table := manifest.ngram_table:
-        name = f"n-gram table on disk, {table.type}"
+        name = f"embedding table on disk, {table.type}"
         parts.append(BlobTotals(name, len(table.parts), table.bytes, table.token_bytes))
     return parts
 

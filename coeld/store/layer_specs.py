@@ -26,7 +26,7 @@ class LayerSpec(Record, frozen=True):
 
 
 def layer_spec(shape: Shape, layer: int, expert_bytes: tuple[int, ...] = ()) -> LayerSpec:
-    sizes = shape.experts, shape.top_k, shape.expert_width, shape.shared_width
+    sizes = shape.experts, shape.top_k, shape.of_layer(layer).expert_width, shape.shared_width
     if layer < shape.dense_layers:
         sizes = 1, 1, shape.dense_width, 0
     ffn = FeedForward("moe" if shape.routes(layer) else "dense", *sizes)

@@ -25,9 +25,10 @@ from coeld.errors import BadModelFile
 from coeld.ids import ModelHash
 from coeld.sizing.facts import LayerCache, ModelDemand, TableDemand
 from coeld.sizing.kv_bits import family_kv_bits
+from coeld.store.caches import layer_cache, mixer_shards, state_bytes
 from coeld.store.draft_head import DraftHead
 from coeld.store.layer_specs import LayerSpec, layer_spec
-from coeld.store.ngram_table import NgramTable, check_table
+from coeld.store.ngram_table import NgramTable, check_table, layer_table_demand
 from coeld.store.qwen4 import GATES
 from coeld.store.shape import (
     REQUANTIZED_BITS,
@@ -40,37 +41,36 @@ from coeld.store.shape import (
     activation_bytes,
     activation_form,
     attention_bytes,
-    layer_cache,
     matrix_form,
     mixer_matrices,
-    mixer_shards,
     mixer_weights,
     requantized_ref,
     shared_matrices,
-    state_bytes,
     tensor_bytes,
     trunk_matrices,
 )
-from coeld.store.slices import STRIPES_MAX, shared_slice_count
+from coeld.store.slices import shared_slice_count
 from coeld.store.statistics import Statistics
+from coeld.store.tail import tail_demand
 from coeld.store.tensors import (
     check_ends,
     check_expert,
     check_places,
     check_projection,
     check_trunk,
-    runs,
+    shape_rules,
 )
 from coeld.store.tile_formats import LOW_BIT_FORMATS
 from coeld.store.vision import Vision
 from coeld.wire.demand import Replaced
 from coeld.wire.records import VERSION_MAX, Release
 
-FORMATS: Final = (2, 3, 4, 5, 6, 7, 8)
+FORMATS: Final = (2, 3, 4, 5, 6, 7, 8, 9)
 """Format 3 adds tiled matrices and layer specs, format 4 stripes and, with them, bfloat16 routers,
 format 5 layers that differ, format 6 the mechanisms of Qwen4, format 7 types of 1 to 3 bits in
-their own size, format 8 post-norms without experts and suppressed tokens. A model is written in the
-lowest format that holds it, so that its hash stays the same and older releases open it."""
+their own size, format 8 post-norms without experts and suppressed tokens, format 9 per-layer
+embeddings and shared KV caches. A model is written in the lowest format that holds it, so that its
+hash stays the same and older releases open it."""
 LATER_KEYS: Final[dict[str, object]] = {
     "slices": 1,
     "stripes": 1,
@@ -81,6 +81,8 @@ LATER_KEYS: Final[dict[str, object]] = {
     "logit_cap": 0,
     "streams": None,
     "ngrams": None,
+    "layer_embedding": 0,
+    "tail_widening": 1,
     "cubic": 0,
     "epsilon": 0,
 }
@@ -124,7 +126,7 @@ class Manifest(Record, frozen=True, dict=True):
     """Lists the versions that it is an update of, newest first. Only these may be deleted for
     it."""
     ngram_table: NgramTable | None = None
-    """Is present if, and only if, the shape has n-grams. It is never loaded into memory."""
+    """Holds the shape's n-grams or per-layer embeddings. It is never loaded into memory."""
     suppress_tokens: tuple[Size, ...] = ()
     """These are never sampled. Like `sampling`, they are not hashed."""
 
@@ -160,12 +162,13 @@ class Manifest(Record, frozen=True, dict=True):
 
     @cached_property
     def format(self) -> int:
-        if self.suppress_tokens:
-            return 8
-        return self._format_with(self.draft_head.blobs() if self.draft_head else [])
+        found = self._format_with(self.draft_head.blobs() if self.draft_head else [])
+        return max(found, 8) if self.suppress_tokens else found
 
     def _format_with(self, head_blobs: list[BlobRef]) -> int:
         """A draft head can need a later format than its model, but must not change the hash."""
+        if self.shape.layer_embedding or self.shape.tail_start < self.shape.layers:
+            return 9
         if self.shape.post_norms and not self.shape.routing:
             return 8
         blobs = self.trunk_blobs() + self.kinds_of_experts()
@@ -183,11 +186,11 @@ class Manifest(Record, frozen=True, dict=True):
 
     @cached_property
     def layers(self) -> tuple[LayerSpec, ...]:
-        sizes = self._of_each_expert(tensor_bytes)
+        sizes = self._of_each_expert(lambda _shape, ref: tensor_bytes(ref))
         return tuple(layer_spec(self.shape, *each) for each in enumerate(sizes))
 
-    def _of_each_expert(self, size: Callable[[BlobRef], int]) -> list[tuple[int, ...]]:
-        known = {id(ref.tensors): size(ref) for ref in self.kinds_of_experts()}
+    def _of_each_expert(self, size: Callable[[Shape, BlobRef], int]) -> list[tuple[int, ...]]:
+        known = {id(ref.tensors): size(shape, ref) for shape, ref in self.shaped_experts()}
         return [tuple(known[id(ref.tensors)] for ref in layer) for layer in self.experts]
 
     @cached_property
@@ -219,7 +222,13 @@ class Manifest(Record, frozen=True, dict=True):
 
     def kinds_of_experts(self) -> list[BlobRef]:
         """Returns one expert from each group that has the same size and table of tensors."""
-        return list({(ref.bytes, id(ref.tensors)): ref for ref in self.expert_blobs()}.values())
+        return [ref for _shape, ref in self.shaped_experts()]
+
+    def shaped_experts(self) -> list[tuple[Shape, BlobRef]]:
+        """Returns `kinds_of_experts`, each with the shape of its layer."""
+        layers = ((self.shape.of_layer(at), refs) for at, refs in enumerate(self.experts))
+        kinds = {(s.expert_width, r.bytes, id(r.tensors)): (s, r) for s, rs in layers for r in rs}
+        return list(kinds.values())
 
     def blobs(self) -> list[BlobRef]:
         """Returns every blob once."""
@@ -314,7 +323,7 @@ class Manifest(Record, frozen=True, dict=True):
         included. The lots of a dense layer count as equal parts of its feed-forward block."""
         dense = [attention_bytes(ref, SHARED) for ref in self.trunk[: self.shape.dense_layers]]
         leading = tuple((ceil(size / self.shape.experts),) * self.shape.experts for size in dense)
-        sizes = self._of_each_expert(lambda ref: tensor_bytes(requantized_ref(self.shape, ref)))
+        sizes = self._of_each_expert(lambda shape, ref: tensor_bytes(requantized_ref(shape, ref)))
         stored = *leading, *(layer.expert_bytes for layer in self.layers[len(dense) :])
         requantized = *leading, *sizes[len(dense) :]
         lot_bytes = ceil(sum(map(sum, stored)) / (self.shape.layers * self.shape.experts))
@@ -354,6 +363,7 @@ class Manifest(Record, frozen=True, dict=True):
             gate_bytes=sum(attention_bytes(ref, GATES) for ref in self.trunk) // shape.layers,
             gate_weights=shape.streams.layer_weights(shape.hidden) if shape.streams else 0,
             table=self._table_demand(),
+            tail=tail_demand(shape, attention),
             dense_layers=shape.dense_layers,
             post_norms=shape.post_norms,
             draft_head_bytes=self.draft_head.bytes if self.draft_head else 0,
@@ -362,8 +372,10 @@ class Manifest(Record, frozen=True, dict=True):
 
     def _table_demand(self) -> TableDemand | None:
         ngrams, table = self.shape.ngrams, self.ngram_table
-        if ngrams is None or table is None:
+        if table is None:
             return None
+        if ngrams is None:
+            return layer_table_demand(self.shape.vocab, table.heads, table.row_bytes)
         return TableDemand(ngrams.layer, table.bytes, ngrams.heads, self.ngram_token_bytes)
 
 
@@ -373,8 +385,8 @@ def _once(refs: Iterable[BlobRef]) -> list[BlobRef]:
 
 def requantized_experts(manifest: Manifest, layers: Collection[int]) -> int:
     """Counts how many experts lose bits when these layers are requantized."""
-    refs = (ref for layer in layers for ref in manifest.experts[layer])
-    return sum(requantized_ref(manifest.shape, ref) is not ref for ref in refs)
+    refs = ((manifest.shape.of_layer(at), ref) for at in layers for ref in manifest.experts[at])
+    return sum(requantized_ref(shape, ref) is not ref for shape, ref in refs)
 
 
 def requantize_order(manifest: Manifest) -> tuple[int, ...]:
@@ -432,31 +444,17 @@ def _sharing() -> Callable[[dict[str, Any]], object]:
 
 
 def _check(manifest: Manifest) -> None:
-    shape, routed = manifest.shape, manifest.shape.routing is not None
+    shape = manifest.shape
     layers, experts = shape.layers, {len(layer) for layer in manifest.experts}
     tokens = {*manifest.eos_tokens, *manifest.suppress_tokens, manifest.bos_token or 0}
     measured = manifest.statistics
     tables = (measured.popularity, *measured.errors.values()) if measured else ()
-    rules = {
-        "top_k": shape.top_k <= shape.experts if routed else shape.top_k == shape.experts,
-        "slices": shape.experts % shape.slices == shape.top_k % shape.slices == 0,
-        "stripes": shape.stripes == 1
-        or (routed and shape.slices == 1 and shape.stripes <= min(STRIPES_MAX, shape.experts)),
-        "kv_heads": shape.heads % shape.kv_heads == 0,
-        "rope": shape.mixers or 2 * len(shape.rope.inverse_frequencies) == shape.head_dim,
-        "mixers": len(shape.mixers) in (0, layers) and all(runs(shape, m) for m in shape.mixers),
-        "dense_layers": (shape.dense_width > 0 and routed) or not shape.dense_layers,
+    rules = shape_rules(shape) | {
         "empty lots": all(
             ref.empty == (layer < shape.dense_layers)
             for layer, refs in enumerate(manifest.experts)
             for ref in refs
         ),
-        "post_norms": (routed == bool(shape.shared_width) and not shape.dense_layers)
-        or not shape.post_norms,
-        "streams": not shape.streams or (shape.mixers and not shape.post_norms),
-        "ngrams": not (ngrams := shape.ngrams)
-        or (shape.streams and ngrams.layer < layers and ngrams.heads % (ngrams.size - 1) == 0),
-        "windows": len(shape.windows) in (0, layers),
         "layers": len(manifest.trunk) == len(manifest.experts) == layers,
         "experts": experts == {shape.experts},
         "tied": not manifest.tied or manifest.embedding == manifest.head,
@@ -471,8 +469,8 @@ def _check(manifest: Manifest) -> None:
     check_ends(shape, manifest.head, None if manifest.tied else manifest.embedding)
     for layer, ref in enumerate(manifest.trunk):
         check_trunk(shape, layer, ref)
-    for ref in manifest.kinds_of_experts():
-        check_expert(shape, ref)
+    for expert in manifest.shaped_experts():
+        check_expert(*expert)
     if manifest.state_bytes and any(cache.window for cache in manifest.caches):
         raise ValueError("mixers: recurrent and sliding-window layers in one model")
     for ref in manifest.text_blobs():

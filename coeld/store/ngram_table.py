@@ -1,7 +1,8 @@
-"""Describes a model's hashed n-gram embedding table (Qwen4) in its manifest.
+"""Describes a model's embedding table on disk: hashed n-grams (Qwen4), or per-layer embeddings.
 
-Each token selects one row for each head (coeld.engine.model.ngrams.hashing). The table is far
-larger than memory and is read at random, so it is stored in pages that can be verified one by one:
+Each token selects one row for each head (coeld.engine.model.ngrams.hashing). Per-layer embeddings
+have a head for each layer and no hash: a token's rows follow each other. The table is large and is
+read at random, so it is stored in pages that can be verified one by one:
 
     page   whole rows in a ggml type, zeros, and a little-endian crc32 of both, seeded with the
            page's number in the table
@@ -14,6 +15,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
+from coeld.sizing.facts import TableDemand
 from coeld.store.fields import Count, Record, Size
 from coeld.store.qwen4 import Ngrams
 from coeld.store.shape import BlobRef, Shape
@@ -31,12 +33,13 @@ INT64_MAX: Final = (1 << 63) - 1
 class NgramTable(Record, frozen=True, kw_only=True):
     """Holds the constants of the hash, and names the blobs of an imported table."""
 
-    multipliers: tuple[Annotated[int, Meta(ge=1, le=INT64_MAX)], ...]
-    """There is one for the token, and one for each predecessor in the longest n-gram."""
+    multipliers: tuple[Annotated[int, Meta(ge=1, le=INT64_MAX)], ...] = ()
+    """There is one for the token, and one for each predecessor in the longest n-gram. Per-layer
+    embeddings have none, and no `head_offsets`."""
     head_rows: Annotated[tuple[Count, ...], Meta(min_length=1, max_length=HEADS_MAX)]
-    head_offsets: tuple[Size, ...]
+    head_offsets: tuple[Size, ...] = ()
     """Each head has its own rows. The heads of bigrams come first, then those of trigrams."""
-    eos_token: Size
+    eos_token: Size = 0
     """No n-gram reaches back beyond this token."""
     dim: Count
     """A row has this many values."""
@@ -54,6 +57,8 @@ class NgramTable(Record, frozen=True, kw_only=True):
     @property
     def rows(self) -> int:
         """Returns the number of rows that the hash can select. Padding after them is not stored."""
+        if not self.multipliers:
+            return sum(self.head_rows)
         return max(map(sum, zip(self.head_offsets, self.head_rows, strict=True)))
 
     @property
@@ -82,6 +87,12 @@ def stored_bytes(rows: int, row_bytes: int) -> int:
     return -(-rows // (PAYLOAD_BYTES // row_bytes)) * PAGE_BYTES
 
 
+def layer_table_demand(vocab: int, layers: int, row_bytes: int) -> TableDemand:
+    """Describes per-layer embeddings for the planner."""
+    pages = 1 + round((layers - 1) / (PAYLOAD_BYTES // row_bytes))
+    return TableDemand(0, stored_bytes(vocab * layers, row_bytes), pages, 0)
+
+
 def check_hash(table: NgramTable, ngrams: Ngrams, vocab: int) -> None:
     """Raises ValueError unless the table's constants agree with the model's shape."""
     own = len(table.multipliers), table.heads, len(table.head_offsets), table.dim, table.eos_token
@@ -96,11 +107,15 @@ def check_hash(table: NgramTable, ngrams: Ngrams, vocab: int) -> None:
 
 def check_table(shape: Shape, table: NgramTable | None) -> None:
     """Raises ValueError unless this is the table that the shape needs, with all its parts."""
-    if table is None or shape.ngrams is None:
-        if table or shape.ngrams:
-            raise ValueError("ngram_table: contradicts the rest")
+    if bool(table) != bool(shape.ngrams or shape.layer_embedding):
+        raise ValueError("ngram_table: contradicts the rest")
+    if table is None:
         return
-    check_hash(table, shape.ngrams, shape.vocab)
+    by_layer = (), (shape.vocab,) * shape.layers, shape.layer_embedding
+    if shape.ngrams:
+        check_hash(table, shape.ngrams, shape.vocab)
+    elif (table.multipliers, table.head_rows, table.dim) != by_layer:
+        raise ValueError("the per-layer embeddings contradict the model's shape")
     size = table.part_pages * PAGE_BYTES
     sizes = [min(size, table.bytes - at * size) for at in range(len(table.parts))]
     if [ref.bytes for ref in table.parts] != sizes or sum(sizes) != table.bytes or 0 in sizes:

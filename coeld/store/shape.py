@@ -19,14 +19,13 @@ float32, which is for measuring.
 """
 
 from collections.abc import Sequence
+from functools import cached_property
 from math import prod
 from typing import Annotated, Final, Literal, NamedTuple
 
 from msgspec import Meta
 from msgspec.structs import replace
 
-from coeld.sizing.facts import LayerCache
-from coeld.sizing.shares import shard_count
 from coeld.store.fields import NUMBER_MAX, Amount, Factor, Taps
 from coeld.store.fields import Count as Count
 from coeld.store.fields import Matrices as Matrices
@@ -177,11 +176,15 @@ class Attention(Record, frozen=True, tag="gqa", omit_defaults=True):
     """There is no v matrix: values are the keys before their norm and rotation."""
     indexer: Indexer | None = None
     """Selects the tokens that all heads attend to. None means all tokens."""
+    shares_kv: bool = False
+    """It has only queries, and reads the cache of an earlier layer (coeld.store.tail)."""
 
     @property
     def projections(self) -> tuple[int, ...]:
         """Returns the rows of q, k and v."""
         q, kv = self.heads * self.head_dim * (1 + self.gated), self.kv_heads * self.head_dim
+        if self.shares_kv:
+            return (q,)
         return (q, kv) if self.keys_as_values else (q, kv, kv)
 
 
@@ -218,7 +221,7 @@ Mixer = Attention | DeltaNet | ShortConv
 of constant size in place of keys and values."""
 
 
-class Shape(Record, frozen=True):
+class Shape(Record, frozen=True, dict=True):
     """Holds the dimensions of a model, and what its family does differently."""
 
     family: str
@@ -275,6 +278,23 @@ class Shape(Record, frozen=True):
     streams: Streams | None = None
     """None means one residual stream, with a norm before each block."""
     ngrams: Ngrams | None = None
+    layer_embedding: Size = 0
+    """Each layer gets this many values of a token from a table; see
+    coeld/engine/model/native/operators/layer_embedding.c."""
+    tail_widening: Count = 1
+    """The experts of the layers from `tail_start` on are this many times as wide."""
+
+    @cached_property
+    def tail_start(self) -> int:
+        """Returns the first layer without a KV cache of its own, or else `layers`."""
+        return self.layers - sum(isinstance(m, Attention) and m.shares_kv for m in self.mixers)
+
+    def of_layer(self, layer: int) -> "Shape":
+        """Returns the shape in which all experts are as wide as this layer's."""
+        if self.tail_widening == 1:
+            return self
+        factor = self.tail_widening if layer >= self.tail_start else 1
+        return replace(self, expert_width=self.expert_width * factor, tail_widening=1)
 
     @property
     def residual_width(self) -> int:
@@ -401,7 +421,7 @@ def head_form(hidden: int, trunk_bits: int) -> MatrixFormat:
 
 
 def expert_matrices(shape: Shape, tiled: bool = False) -> Matrices:
-    """Returns the matrices of one expert."""
+    """Returns the matrices of one expert. `shape` is that of its layer (`Shape.of_layer`)."""
     h, width = shape.hidden, shape.expert_width
     if tiled:
         return ("gate", width, h), ("up", width, h), ("down", h, width)
@@ -418,7 +438,13 @@ def trunk_matrices(shape: Shape, tiled: bool = False, layer: int = 0) -> Matrice
         whole += shape.streams.matrices(h, "attention") + shape.streams.matrices(h, "ffn")
     if shape.ngrams and shape.ngrams.layer == layer:
         whole += shape.ngrams.matrices(h, shape.residual_width)
+    whole += layer_embedding_matrices(shape)
     return *mixer_matrices(mixer, h, tiled), *shared_matrices(shape, layer), *whole
+
+
+def layer_embedding_matrices(shape: Shape) -> Matrices:
+    h, width = shape.hidden, shape.layer_embedding
+    return (("ple_in", width, h), ("ple_gate", width, h), ("ple_out", h, width)) if width else ()
 
 
 def output_matrices(shape: Shape) -> Matrices:
@@ -448,39 +474,6 @@ def shared_matrices(shape: Shape, layer: int) -> Matrices:
     h, width = shape.hidden, shape.shared_width_of(layer)
     all_three = ("shared_gate", width, h), ("shared_up", width, h), ("shared_down", h, width)
     return all_three if width else ()
-
-
-def mixer_shards(mixer: Mixer, block: int) -> int:
-    """Counts a mixer's shards. `block` columns of the output projection cannot be split."""
-    if isinstance(mixer, ShortConv):
-        return shard_count(mixer.channels, mixer.channels, max(block, BLOCKS[0]))
-    if isinstance(mixer, DeltaNet):
-        adjacent = mixer.value_heads if mixer.grouped_output else mixer.key_heads
-        return shard_count(mixer.key_heads, adjacent * mixer.head_dim, block)
-    return shard_count(mixer.kv_heads, mixer.heads * mixer.head_dim, block)
-
-
-def layer_cache(mixer: Mixer, shards: int, value_bytes: int) -> LayerCache:
-    if not isinstance(mixer, Attention):
-        return LayerCache(shards, 0, 0, state_bytes(mixer), 0)
-    token_bytes = 2 * mixer.kv_heads * mixer.head_dim * value_bytes
-    index = mixer.indexer.cache(shards, value_bytes) if mixer.indexer else None
-    token_bytes += index.token_bytes if index else 0
-    cache = LayerCache(shards, token_bytes, mixer.window, 0, mixer.head_dim, mixer.heads, index)
-    # Two ranks share such a KV head by tokens: dividing its query heads would change the sums, and
-    # decode would still read the whole cache.
-    # Only hybrids have such heads, and in few layers, so a second copy of their cache is small.
-    few_and_wide = mixer.kv_heads == 2 and mixer.head_dim >= 256
-    return cache._replace(carriers=2) if few_and_wide and not (mixer.window or index) else cache
-
-
-def state_bytes(mixer: Mixer) -> int:
-    """Returns the bytes of one sequence's float32 state: the convolution's last inputs, and a delta
-    net's matrices."""
-    if isinstance(mixer, Attention):
-        return 0
-    matrices = mixer.value_heads * mixer.head_dim**2 if isinstance(mixer, DeltaNet) else 0
-    return 4 * ((mixer.taps - 1) * mixer.channels + matrices)
 
 
 def requantized_ref(shape: Shape, ref: BlobRef) -> BlobRef:

@@ -19,6 +19,8 @@ E routed. (N, K) are matrices in any form, other tensors float32; what is in [ ]
     [`shared_score` (1, H): its output is times sigmoid(x @ shared_score)];
   - with post_norms `attention_post_norm` and `feed_forward_norms` (H,), and [`layer_scale` (1,)],
     which multiplies the layer's output;
+  - with per-layer embeddings of P values `ple_in`, `ple_gate` (P, H), `ple_out` (H, P), `ple_norm`
+    (P,) and `ple_post_norm` (H,);
   - with an indexer `index_q` (heads*dim, H), `index_k` (dim, H), `index_q_norm`, `index_k_norm`;
   - with C streams both norms are (C*H,), and each of the blocks `attention` and `ffn` has the
     matrices `…_down` (rank, C*H) and `…_up` (C*H, rank), and float32 `…_inject` (C, C*H);
@@ -36,6 +38,7 @@ The checks raise ValueError.
 from collections.abc import Collection, Iterable
 from typing import Final
 
+from coeld.store.caches import state_bytes
 from coeld.store.shape import (
     STATE_COLUMNS,
     Attention,
@@ -47,9 +50,10 @@ from coeld.store.shape import (
     expert_matrices,
     matrix_form,
     output_matrices,
-    state_bytes,
     trunk_matrices,
 )
+from coeld.store.slices import STRIPES_MAX
+from coeld.store.tail import is_valid_tail
 
 PARALLEL_NORMS: Final = (
     "shared_norm",
@@ -87,6 +91,29 @@ def runs(shape: Shape, mixer: Mixer) -> bool:
         whole = mixer.value_heads % mixer.key_heads == mixer.head_dim % STATE_COLUMNS == 0
         return whole and state_bytes(mixer) <= mixer.key_heads * HEAD_STATE_BYTES_MAX
     return mixer.channels % HEAD_DIM_STEP == 0
+
+
+def shape_rules(shape: Shape) -> dict[str, object]:
+    """Returns for each part of a shape whether it agrees with the rest."""
+    layers, routed = shape.layers, shape.routing is not None
+    return {
+        "top_k": shape.top_k <= shape.experts if routed else shape.top_k == shape.experts,
+        "slices": shape.experts % shape.slices == shape.top_k % shape.slices == 0,
+        "stripes": shape.stripes == 1
+        or (routed and shape.slices == 1 and shape.stripes <= min(STRIPES_MAX, shape.experts)),
+        "kv_heads": shape.heads % shape.kv_heads == 0,
+        "rope": shape.mixers or 2 * len(shape.rope.inverse_frequencies) == shape.head_dim,
+        "mixers": len(shape.mixers) in (0, layers) and all(runs(shape, m) for m in shape.mixers),
+        "dense_layers": (shape.dense_width > 0 and routed) or not shape.dense_layers,
+        "post_norms": (routed == bool(shape.shared_width) and not shape.dense_layers)
+        or not shape.post_norms,
+        "streams": not shape.streams or (shape.mixers and not shape.post_norms),
+        "ngrams": not (ngrams := shape.ngrams)
+        or (shape.streams and ngrams.layer < layers and ngrams.heads % (ngrams.size - 1) == 0),
+        "windows": len(shape.windows) in (0, layers),
+        "layer_embedding": not shape.layer_embedding or (shape.post_norms and not routed),
+        "shares_kv": len(shape.mixers) != layers or is_valid_tail(shape),
+    }
 
 
 def check_ends(shape: Shape, head: BlobRef, embedding: BlobRef | None) -> None:
@@ -134,6 +161,8 @@ def _trunk_floats(shape: Shape, layer: int) -> Floats:
         needed["router.w"] = (shape.routed, h)
     if shape.post_norms:
         needed |= dict.fromkeys(("attention_post_norm", *feed_forward_norms(shape)), (h,))
+    if shape.layer_embedding:
+        needed |= {"ple_norm": (shape.layer_embedding,), "ple_post_norm": (h,)}
     return needed | _mixer_floats(shape, shape.mixer(layer))
 
 
@@ -141,6 +170,8 @@ def _mixer_floats(shape: Shape, mixer: Mixer) -> Floats:
     if isinstance(mixer, Attention):
         q, k = (mixer.heads, mixer.kv_heads) if shape.qk_norm == "all" else (1, 1)
         norms: Floats = {"q_norm": (q * mixer.head_dim,), "k_norm": (k * mixer.head_dim,)}
+        if mixer.shares_kv:
+            del norms["k_norm"]
         norms = {} if shape.qk_norm == "none" else norms
         if mixer.indexer:
             norms |= dict.fromkeys(("index_q_norm", "index_k_norm"), (mixer.indexer.head_dim,))

@@ -23,7 +23,11 @@ OUTSIDE |= {
     for module, gates in (("", "output_hc"), ("mtp.", "blk.3.nextn.hc_head"))
     for part in ("down", "up")
 }
+OUTSIDE["embed_tokens_per_layer"] = "per_layer_token_embd"
+OUTSIDE["per_layer_model_projection"] = "per_layer_model_proj"
 INSIDE = NAMES | {
+    "per_layer_input_gate": "inp_gate",
+    "per_layer_projection": "proj",
     "linear_attn.in_proj_qkv": "attn_qkv",
     "linear_attn.in_proj_z": "attn_gate",
     "linear_attn.in_proj_a": "ssm_alpha",
@@ -66,7 +70,7 @@ def converted(name: str) -> MemoryCheckpoint:
 
 
 def _large_tensors(name: str) -> Arrays:
-    found, layers = {}, [{} for _ in range(4)]
+    found, layers = {}, [{} for _ in range(text_of(name)["num_hidden_layers"] + 1)]
     for key, value in tensors_of(name).items():
         key = re.sub(r"^model\.(language_model\.)?|\.weight$", "", key)
         if inside := re.fullmatch(r"(mtp\.)?layers\.(\d)\.(.*)", key):

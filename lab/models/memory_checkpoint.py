@@ -39,7 +39,7 @@ class MemoryCheckpoint:
             raise BadModelFile(f"tensor {name} of {self.source} holds infinities or NaN")
         return value
 
-    def release(self) -> None:
+    def release(self, kept=()) -> None:
         pass
 
     def verify(self) -> None:

@@ -53,6 +53,7 @@ ARCHITECTURES["Granite-3-1B-A400M"] = ARCHITECTURES["Granite-3.1-3B-A800M"]
 ARCHITECTURES["Granite-4.0-350M"] = "granite", *ARCHITECTURES["Granite-3.1-3B-A800M"][1:]
 ARCHITECTURES["SmolLM2-135M"] = ARCHITECTURES["SmolVLM-256M"] = ARCHITECTURES["Llama-3.2-3B"]
 ARCHITECTURES["Gemma-4-12B"] = ARCHITECTURES["Gemma-4-31B"] = ARCHITECTURES["Gemma-4-26B-A4B"]
+ARCHITECTURES["Gemma-4-E2B"] = ARCHITECTURES["Gemma-4-E4B"] = ARCHITECTURES["Gemma-4-26B-A4B"]
 ARCHITECTURES["Qwen3.5-2B"] = ARCHITECTURES["Qwen3.5-9B"] = ARCHITECTURES["Qwen3.5-4B"]
 FULL_ATTENTION = {  # where a hybrid has its last kind of mixer
     "gemma4": range(5, 99, 6),
@@ -72,9 +73,11 @@ MATRICES = {  # the store's names, except in feed-forward blocks
     "hc_attn_down_inject": "attention_down", "hc_attn_up": "attention_up",
     "hc_ffn_down_inject": "ffn_down", "hc_ffn_up": "ffn_up",
     "output_hc_down": "output_down", "output_hc_up": "output_up",
-    "ple_key": "ngram_key", "ple_value": "ngram_value",
+    "ple_key": "ngram_key", "ple_value": "ngram_value", "inp_gate": "ple_gate", "proj": "ple_out",
 }  # fmt: skip
 CONTROL = "<|im_start|>", "<|im_end|>"
+WRITTEN_ROWS = 8192
+"""A matrix is made in pieces of so many rows."""
 
 
 def tensor_type(shape: ShapeFile, types: Types, layer: int, name: str) -> Type:
@@ -82,6 +85,8 @@ def tensor_type(shape: ShapeFile, types: Types, layer: int, name: str) -> Type:
     own = MATRICES.get(name, name)
     if name == "token_embd" and shape.tied:
         own = "head"
+    elif own == "table" and shape.layer_embedding:
+        own = "layer_table"
     elif name.startswith("ffn_"):
         routed = name.endswith("_exps") or shape.experts == 1
         own = ("" if routed else "shared_") + name.split("_")[1]
@@ -94,6 +99,8 @@ def small(shape: ShapeFile) -> ShapeFile:
     """Each kind of layer occurs, with the heads of the real model."""
     gpt_oss = shape.name.startswith("gpt-oss")
     layers = 6 if shape.post_norms else 4 if shape.mixers and not gpt_oss else 2
+    if shape.layer_embedding:
+        layers, shape = 4, replace(shape, mixers=tuple(replace(m, count=1) for m in shape.mixers))
     hidden = shape.hidden if shape.name.startswith(("LFM", "OLMoE")) else 256
     widths = {key: 256 for key in ("shared_width", "dense_width") if getattr(shape, key)}
     experts = min(shape.experts, shape.top_k + 1)
@@ -126,6 +133,7 @@ class Replica:
         }
         self.tensors: dict[str, tuple[tuple[int, ...], Type]] = {}
         self._layer = -1
+        self._full_layer = shape.layers - 1 if shape.layer_embedding else 5
         self._outer()
         for self._layer in range(self.keys["block_count"]):  # noqa: B020
             self._mixer()
@@ -136,12 +144,16 @@ class Replica:
             if shape.streams:
                 self._qwen4_layer()
         self._hybrid_keys()
+        if shape.layer_embedding:
+            self._edge_keys()
 
-    def write(self, path: Path, hollow: bool = False) -> Path:
-        """`hollow`: a sparse file without a tokenizer, whose weights are zero."""
+    def write(self, path: Path, hollow: bool = False, tokenizer: dict | None = None) -> Path:
+        """`hollow`: a sparse file without a tokenizer, whose weights are zero. `tokenizer` has the
+        keys of another than the usual one, which knows only bytes."""
         writer, rng = gguf.GGUFWriter(path, self.architecture), np.random.default_rng(0)
         keys = {f"{self.architecture}.{key}": value for key, value in self.keys.items()}
-        for key, value in (keys if hollow else keys | _tokenizer(self.shape.vocab)).items():
+        keys |= {} if hollow else tokenizer or _tokenizer(self.shape.vocab)
+        for key, value in keys.items():
             add_key(writer, key, value)
         for name, (shape, kind) in self.tensors.items():
             writer.add_tensor_info(name, shape, np.dtype("f4"), _bytes(shape, kind), kind)
@@ -154,7 +166,9 @@ class Replica:
             for name, (shape, kind) in self.tensors.items():
                 at = file.seek(at + -at % writer.data_alignment) + _bytes(shape, kind)
                 if not hollow or name == "rope_freqs.weight":
-                    file.write(self._values(rng, name, shape, kind).tobytes())
+                    for first in range(0, shape[0], WRITTEN_ROWS):
+                        piece = min(WRITTEN_ROWS, shape[0] - first), *shape[1:]
+                        file.write(self._values(rng, name, piece, kind).data)
             file.truncate(at)
         return path
 
@@ -169,10 +183,16 @@ class Replica:
             self._gates("output_hc")
             self._ngram_table()
         if self.architecture in ("llama", "gemma4"):
-            self._add("rope_freqs", self._mixer_of(5).head_dim // 2)
+            self._add("rope_freqs", self._mixer_of(self._full_layer).head_dim // 2)
+        if width := shape.layer_embedding:
+            self._add("per_layer_token_embd", shape.vocab, shape.layers * width)
+            self._add("per_layer_model_proj", shape.layers * width, shape.hidden, kind=Type.F16)
+            self._add("per_layer_proj_norm", width)
 
     def _mixer_of(self, layer: int) -> Any:
         shape = self.shape
+        if shape.layer_embedding:
+            return shape.stored.mixer(layer)
         if self.architecture not in FULL_ATTENTION:
             return Attention(shape.heads, shape.kv_heads, shape.head_dim, 0)
         full = layer in FULL_ATTENTION[self.architecture] or layer == shape.layers
@@ -195,7 +215,7 @@ class Replica:
         hidden, size = self.shape.hidden, mixer.head_dim
         queries, keys = mixer.heads * size, mixer.kv_heads * size
         self._add("attn_q", queries * (1 + mixer.gated), hidden)
-        for name in ("attn_k", "attn_v")[: 2 - mixer.keys_as_values]:
+        for name in ("attn_k", "attn_v")[: len(mixer.projections) - 1]:
             self._add(name, keys, hidden)
         self._add("attn_output", hidden, queries)
         if self.architecture == "gpt-oss":
@@ -203,7 +223,8 @@ class Replica:
         elif self.architecture not in ("llama", "granite", "granitemoe"):
             together = self.shape.heads_normed_together
             self._add("attn_q_norm", queries if together else size)
-            self._add("attn_k_norm", keys if together else size)
+            if not mixer.shares_kv:
+                self._add("attn_k_norm", keys if together else size)
 
     def _delta_net(self, mixer: DeltaNet) -> None:
         hidden, heads, size = self.shape.hidden, mixer.value_heads, mixer.head_dim
@@ -233,6 +254,11 @@ class Replica:
             self._norms("post_attention_norm", "post_ffw_norm")
         if self.architecture == "gemma4":
             self._add("layer_output_scale", 1)
+        if width := shape.layer_embedding:
+            self._add("inp_gate", width, shape.hidden)
+            self._add("proj", shape.hidden, width)
+            self._norms("post_norm")
+            return self._mlp("", shape.stored.of_layer(self._layer).expert_width)
         if shape.experts == 1 or self._layer < shape.dense_layers:
             return self._mlp("", shape.dense_width or shape.expert_width)
         self.keys |= {"expert_count": shape.experts, "expert_used_count": shape.top_k}
@@ -328,7 +354,20 @@ class Replica:
             self.keys["attention.sliding_window"] = mixers[0].window
             self.keys["attention.sliding_window_pattern"] = [m.window > 0 for m in mixers]
             for key in ("attention.key_length", "attention.value_length", "rope.dimension_count"):
-                self.keys |= {key: mixers[5].head_dim, f"{key}_swa": mixers[0].head_dim}
+                self.keys |= {
+                    key: mixers[self._full_layer].head_dim,
+                    f"{key}_swa": mixers[0].head_dim,
+                }
+
+    def _edge_keys(self) -> None:
+        shape = self.shape.stored
+        widths = [shape.of_layer(layer).expert_width for layer in range(shape.layers)]
+        self.keys |= {
+            "attention.head_count_kv": shape.kv_heads,
+            "attention.shared_kv_layers": shape.layers - shape.tail_start,
+            "embedding_length_per_layer_input": shape.layer_embedding,
+            "feed_forward_length": widths if shape.tail_widening > 1 else widths[0],
+        }
 
     def _norms(self, *names: str) -> None:
         for name in names:
@@ -352,10 +391,23 @@ class Replica:
         if name == "rope_freqs.weight":  # Gemma turns a quarter of the pairs
             turned = np.arange(*shape) < shape[0] // 4
             return np.where(turned, 1, 1e30 if self.architecture == "gemma4" else 32).astype("f4")
+        if kind is Type.F16:
+            return rng.normal(0, 0.02, shape).astype("f2")
+        if self.shape.layer_embedding and "norm" in name:
+            return _steady_norm(rng, name, shape)
         if kind is not Type.F32:
             return random_rows(rng, kind.name, prod(shape[:-1]), shape[-1], (0.01, 0.1))
         centre = -1 if name.endswith("ssm_a") else "norm" in name or "scale" in name
         return rng.normal(centre, 0.05, shape).astype("f4")
+
+
+def _steady_norm(rng, name: str, shape: tuple[int, ...]) -> np.ndarray:
+    """Keeps many random layers of Gemma from amplifying rounding errors, and a tied head from
+    repeating the last token."""
+    if name == "output_norm.weight":
+        return rng.normal(0, 4, shape).astype("f4")
+    size = 0.1 if "post_" in name or "k_norm" in name else 1
+    return rng.normal(size, size / 20, shape).astype("f4")
 
 
 def _bytes(shape: tuple[int, ...], kind: Type) -> int:

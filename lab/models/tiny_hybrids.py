@@ -1,7 +1,7 @@
 """Tiny checkpoints of the families whose layers differ, as lab/models/tiny_checkpoints.py makes
 those of the others: with the hub's names, and every mechanism away from its default.
 
-They have three layers and eight experts or slices, so that lab/engines/span_devices.py runs them.
+Most have three layers and eight experts or slices, so that lab/engines/span_devices.py runs them.
 """
 
 import json
@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from lab.models import tiny_edge
 from lab.models.tiny_checkpoints import Arrays, Stored, _Draw, write_shards, write_tokenizer
 from lab.models.tiny_configs import HIDDEN, LOGITS, VOCAB
 
@@ -218,6 +219,7 @@ HYBRIDS |= {
         "gemma4_unified", "Gemma4Unified", GEMMA | NO_EXPERTS | {"intermediate_size": 1024}, True
     ),
     "gemma3": _multimodal("gemma3", "Gemma3", GEMMA3, True),
+    "gemma4_edge": _multimodal("gemma4", "Gemma4", GEMMA | NO_EXPERTS | tiny_edge.CONFIG, True),
 }
 IN_GGUF = [name for name in HYBRIDS if name not in ("minicpm5_moe", "qwen4")]
 """llama.cpp converts these."""
@@ -456,13 +458,16 @@ def tensors_of(name: str) -> Arrays:
         "gemma3": _gemma3,
         "gemma4": _gemma,
         "gemma4_unified": _dense_gemma,
+        "gemma4_edge": tiny_edge.layer,
         "minicpm5": _minicpm,
     }[family]
-    for at in range(3):
+    for at in range(config["num_hidden_layers"]):
         found |= {f"{root}layers.{at}.{n}": value for n, value in layer(draw, config, at).items()}
     if family == "qwen4":
         del found[f"{root}norm.weight"]
         found |= _qwen4_ends(draw, config, root, norm)
+    elif family == "gemma4_edge":
+        found |= tiny_edge.ends(draw, root)
     elif "qwen" in family:
         found |= {f"mtp.layers.0.{n}": value for n, value in layer(draw, config, 1).items()}
         found |= _norms(draw, "mtp.norm mtp.pre_fc_norm_hidden mtp.pre_fc_norm_embedding", 0.0)

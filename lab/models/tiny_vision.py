@@ -54,7 +54,10 @@ PROCESSORS: dict[str, dict[str, Any]] = {
     | {"image_mean": [0.0] * 3, "image_std": [1.0] * 3},
 }
 PIXELS_MAX = {"idefics3": 48 * 48, "qwen3_5": 6400, "gemma4": 70 * 144}
-ENCODERS = {family: family for family in SPECIAL} | {"qwen4_moe": "qwen3_5"}
+ENCODERS = {family: family for family in SPECIAL} | {
+    "qwen4_moe": "qwen3_5",
+    "gemma4_edge": "gemma4",
+}
 """Maps each checkpoint to the family of its encoder, by which the tables above go."""
 TEXTS = "Compare ", " with this one, ", " and say what differs."
 """Before, between and after the two images."""
@@ -86,6 +89,8 @@ def config_of(family: str) -> dict[str, Any]:
     else:
         vision = SIZES | LAYERS | {"num_key_value_heads": 2, "head_dim": 16, "standardize": True}
         vision |= {"position_embedding_size": 64}
+        if family == "gemma4_edge":
+            vision |= {"standardize": False, "use_clipped_linears": True}
         own = {"boi_token_id": 4, "eoi_token_id": 5, "audio_token_id": 7}
     ids = {"image_token_id": 3, "video_token_id": 6}
     return tiny_hybrids.HYBRIDS[_hybrid(family)] | own | ids | {"vision_config": vision}
@@ -160,6 +165,16 @@ def _gemma4(draw: _Draw) -> Arrays:
     return _under("model.vision_tower.", found) | _under("model.embed_vision.", projection)
 
 
+def _clipped(draw: _Draw, encoder: Arrays) -> Arrays:
+    """Gives each matrix limits that many values reach, and removes the standardization."""
+    found = {name: w for name, w in encoder.items() if ".std_" not in name}
+    for name in (name for name in encoder if name.endswith(".linear.weight")):
+        for limit in "input_min", "input_max", "output_min", "output_max":
+            value = draw.around(-1.5 if "min" in limit else 1.5, 0.2, 1)
+            found[name.replace("linear.weight", limit)] = value.reshape(())
+    return found
+
+
 def tensors_of(family: str, encoder: bool = True) -> Arrays:
     """The encoder's values are coarse, so that its mmproj file compresses well."""
     if family == "idefics3":
@@ -170,6 +185,8 @@ def tensors_of(family: str, encoder: bool = True) -> Arrays:
         text = {n: w for n, w in hybrid if "language_model" in n or n == "lm_head.weight"}
     makers = {"idefics3": _idefics3, "qwen3_5": _qwen3_5, "gemma4": _gemma4}
     vision = makers[ENCODERS[family]](_Draw(40))
+    if family == "gemma4_edge":
+        vision = _clipped(_Draw(41), vision)
     return text | {name: np.rint(w * 16) / 16 for name, w in vision.items() if encoder}
 
 

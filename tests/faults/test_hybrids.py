@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.swarm]
         "qwen4_moe",
         "gemma3",
         "gemma4_unified",
+        "gemma4_edge",
     ],
 )
 def test_a_killed_device_does_not_change_the_text(tmp_path, name) -> None:

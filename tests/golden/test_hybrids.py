@@ -146,14 +146,15 @@ def test_experts_from_disk_give_the_same_bits(stores, name) -> None:
 @each_family
 def test_several_devices_give_the_same_bits_also_in_one_batch(stores, name, way) -> None:
     manifest = (store := stores(name)).manifest("tiny")
-    lots, alone = manifest.demand().lots(), Device(manifest, store, D)
+    lots, alone = manifest.demand().lots(), Device(manifest, store, D, manifest.demand().lots())
     if way == "four ranks":
         held = ([lot for lot in lots if lot.expert // 2 == rank] for rank in range(4))
         devices = gathered(
             [Device(manifest, store, *each) for each in zip((A, B, C, D), held, strict=True)]
         )
     else:
-        devices = routed([Device(manifest, store, node) for node in (A, B, C)], CHAIN)
+        chain = *CHAIN[:2], CHAIN[2]._replace(stop=manifest.shape.layers)
+        devices = routed([Device(manifest, store, node, lots) for node in (A, B, C)], chain)
     devices[0].scheduler.chunk_tokens_min = 256
     try:
         both = (logits_of(each.model, TOKENS[:150], range(150)) for each in (devices[0], alone))

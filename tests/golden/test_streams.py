@@ -7,7 +7,7 @@ import pytest
 
 from coeld.engine.core.request import Scoring
 from coeld.engine.model.batch import Pruning
-from coeld.engine.parallel import rank
+from coeld.engine.parallel import pass_inputs
 from coeld.engine.parallel.micro_batches import halves
 from coeld.engine.serving.bench.measure import TokenCollector, finish, logits_of
 from coeld.store.store import Store
@@ -104,7 +104,9 @@ def test_the_input_of_the_head_gives_the_logits(device, store) -> None:
 def test_two_micro_batches_give_the_same_bits(device, monkeypatch, first, pruning) -> None:
     """They need equally many turns, also if one has few outputs or skips its experts."""
     splits, found = [], ([], [])
-    monkeypatch.setattr(rank, "halves", lambda segment: splits.append(segment) or halves(segment))
+    monkeypatch.setattr(
+        pass_inputs, "halves", lambda segment: splits.append(segment) or halves(segment)
+    )
     leader = gathered([device(node) for node in (A, B, C)])[0]
     monkeypatch.setattr(leader.scheduler, "_chunk_tokens", lambda _stages: 512)
     for asked, rows in zip((leader, device(D)), found, strict=True):

@@ -56,6 +56,7 @@ def manifest_of(name: str) -> SimpleNamespace:
         demand=demand,
         shape=SimpleNamespace(
             layers=demand.layers,
+            tail_start=known.stored.tail_start,
             experts=demand.experts,
             hidden=demand.hidden,
             residual_width=demand.residual_width,
@@ -63,7 +64,6 @@ def manifest_of(name: str) -> SimpleNamespace:
         layers=[SimpleNamespace(mixer=mixer) for mixer in known._mixers],
         caches=demand.caches,
         shards=demand.shards,
-        layer_shards=[cache.shards for cache in demand.caches],
         saved_input_bytes=demand.hidden * 5 // 4,
         ngram_token_bytes=0,
         state_bytes=demand.state_bytes,

@@ -12,7 +12,7 @@ from coeld.importing.formats.checkpoint import Checkpoint
 from coeld.importing.formats.gguf import GgufFile
 from coeld.importing.importer import Precision
 from coeld.importing.journal import Journal
-from coeld.importing.ngram_import import NgramImport
+from coeld.importing.ngram_import import hashed_import
 from coeld.store import ngram_table
 from coeld.store.manifest import Manifest
 from coeld.store.ngram_table import NgramTable
@@ -56,7 +56,7 @@ def gguf_table(path: Path, kind: Type, rows: np.ndarray, **constants: list[int])
 
 def import_table(store: Store, source: Checkpoint, bits=None, progress=quiet) -> NgramTable:
     with small_parts(), store.lock():
-        table = NgramImport(source, NGRAMS, VOCAB, Precision(bits))
+        table = hashed_import(source, NGRAMS, VOCAB, Precision(bits))
         return table.run(store, Journal(store, "key"), progress)
 
 

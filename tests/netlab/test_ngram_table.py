@@ -100,7 +100,7 @@ def test_a_disk_too_small_for_a_second_copy_is_named_and_so_is_the_loss(tmp_path
         until(lambda: '"unavailable"' in verdict(small), within_s=PATIENCE_S)
         status, refusal = ask(small)
         assert status == 503
-        assert "of the n-gram table of qwen4. Bring back device-1" in refusal["error"]["message"]
+        assert "of the embedding table of qwen4. Bring back device-1" in refusal["error"]["message"]
         importer.start()
         driver.wait_settled(devices, 2, time.monotonic())
         assert sampled_answer(small) == undisturbed

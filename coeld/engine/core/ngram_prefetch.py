@@ -12,7 +12,7 @@ from typing import Final
 
 from coeld.engine.core.request import Request
 from coeld.engine.model.batch import TOKEN_MASK, Segment
-from coeld.engine.model.ngrams.hashing import RowIds, row_ids
+from coeld.engine.model.ngrams.hashing import PADDING_TOKEN, RowIds, row_ids
 from coeld.engine.model.progress import PROGRESS
 from coeld.engine.parallel.ngram_lookup import RowLookup
 from coeld.engine.parallel.transport.client import Peers
@@ -113,5 +113,8 @@ class RowPrefetcher:
         return rows
 
     def _ids(self, request: Request, position: int, tokens: Sequence[int]) -> RowIds:
+        if (images := request.images) and not self._table.multipliers:
+            placed = enumerate(tokens, position)
+            tokens = [PADDING_TOKEN if images.within(at, 1) else token for at, token in placed]
         before = request.tokens[max(0, position - len(self._table.multipliers)) : position]
         return row_ids(self._table, before, tokens).reshape(-1)

@@ -7,6 +7,7 @@ from typing import Final
 
 from coeld.engine.model.batch import RowCount, Segment, Usage
 from coeld.sizing.facts import SUM_BITS, ModelDemand
+from coeld.sizing.sections import prefill_work
 from coeld.store.shape import Shape
 from coeld.wire.requests import PromptProgress
 
@@ -26,9 +27,9 @@ class PrefillPace:
         """Note that the prompt has reached `position`, and estimate the time to `total`."""
         kept = math.exp((self._position - position) / MEMORY_TOKENS)
         self._took_s = kept * self._took_s + now_s - self._at_s
-        self._work = kept * self._work + demand.prefill_work(self._position, position)
+        self._work = kept * self._work + prefill_work(demand, self._position, position)
         self._position, self._at_s = position, now_s
-        return self._took_s / self._work * demand.prefill_work(position, total)
+        return self._took_s / self._work * prefill_work(demand, position, total)
 
 
 @dataclass(slots=True)

@@ -244,6 +244,8 @@ class Scheduler:
         hidden = embed_with_images(requests, batch, self._local.runner.embed, self._boundary)
         if any(request.sequence is None for request in requests):
             return None
+        if hidden is not None and self._local.runner.shape.layer_embedding:
+            batch = batch._replace(embedded=hidden.tobytes())
         inline = lone is not None and not self._flights and lone.scheduled >= lone.available
         result = pipeline.submit(batch, usage, stages, hidden, inline)
         return Flight(requests, batch, draft, usage, started_s, result)

@@ -166,11 +166,13 @@ class Batch(NamedTuple):
     tight: bool = False
     """A group entropy-codes its quantized sums, unless all its links are known to be fast."""
     ngrams: bytes = b""
-    """Holds the tokens' rows of the model's n-gram table, if it has one, as they are stored."""
+    """Holds the tokens' rows of the model's embedding table, if it has one, as they are stored."""
     trial: Natural | None = None
     """All ranks of a group wait in this way; see coeld.engine.parallel.waits."""
     work: Annotated[bytes, Meta(max_length=BATCH_BYTES)] = b""
     """Each rank has this in its work log meanwhile; see coeld.engine.model.work_log."""
+    embedded: bytes = b""
+    """Holds the first layer's input as float32 if there are images, and all layers need it."""
 
     def hop_errors(self, stage: range, layer: int) -> Errors:
         """Return the errors allowed in the input of `layer`, on its way to or from a remote stage.

@@ -26,7 +26,7 @@ from coeld.host.heap import mapping_large_buffers
 from coeld.ids import Lot
 from coeld.sizing.lot_sets import LotSet, lot_set
 from coeld.store.manifest import Manifest
-from coeld.store.shape import BlobRef, Matrices, expert_matrices, tensor_bytes
+from coeld.store.shape import BlobRef, Matrices, Shape, expert_matrices, tensor_bytes
 from coeld.store.store import Store
 
 STEP_LOTS: Final = 32
@@ -228,7 +228,7 @@ class ExpertSet:
         }
         for (_tensors, requantized), lot in kinds.items():
             expert = self._expert(lot), partial(self._stored, lot), requantized
-            found = dict(expert_probes(self._manifest.shape, self._store, *expert)) | found
+            found = dict(expert_probes(self._shape(lot), self._store, *expert)) | found
         return found
 
     def _stored(self, lot: Lot) -> Weights:
@@ -260,6 +260,9 @@ class ExpertSet:
     def _parts(self, lot: Lot) -> list[BlobRef | Cut]:
         return [self._expert(lot), *(each.cut for each in self._carried.get(lot, ()))]
 
+    def _shape(self, lot: Lot) -> Shape:
+        return self._manifest.shape.of_layer(lot.layer)
+
     def _expert(self, lot: Lot) -> BlobRef:
         return self._manifest.experts[lot.layer][lot.expert]
 
@@ -276,7 +279,7 @@ class ExpertSet:
         found = {lot: [read.pop() for _ in parts] for lot, parts in wanted.items()}
         for lot in lots if requantized else ():
             (stored,) = self._memory.load([self._expert(lot)])
-            found[lot].insert(0, stored and requantize(self._manifest.shape, stored))
+            found[lot].insert(0, stored and requantize(self._shape(lot), stored))
         if later and not requantized:
             resident = [lot for lot in lots if lot not in offloaded]
             opened = side_by_side(lambda lot: self._opened(lot, found[lot]), resident, self._gently)
@@ -287,7 +290,7 @@ class ExpertSet:
     def _opened(self, lot: Lot, carried: Sequence[Weights | None]) -> list[Weights | None]:
         """Return a lot's parts, with its experts in the back end. None is a damaged part."""
         assert self._open is not None
-        shape, ref = self._manifest.shape, self._expert(lot)
+        shape, ref = self._shape(lot), self._expert(lot)
         source = ExpertSource(
             ref,
             expert_matrices(shape, ref.tiled),
@@ -317,11 +320,11 @@ class ExpertSet:
                 on_disk.add(lot)
             else:
                 expert, *carried = carried
-                rows[:] = expert_rows(shape, self._counted_in(expert), lot.expert)
+                rows[:] = expert_rows(self._shape(lot), self._counted_in(expert), lot.expert)
                 on_disk.discard(lot)
             for each, weights in zip(self._carried.get(lot, ()), carried, strict=True):
                 table = shards if each.attends else experts
-                table[lot.layer, each.place] = part_row(weights, each.matrices)
+                table[each.layer, each.place] = part_row(weights, each.matrices)
         self._hold({**held.weights, **new}, experts, shards, on_disk)
 
     def _hold(

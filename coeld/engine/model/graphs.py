@@ -25,10 +25,12 @@ from coeld.store.shape import (
     Shape,
     activation_form,
     expert_matrices,
+    layer_embedding_matrices,
     mixer_matrices,
     trunk_matrices,
 )
 from coeld.store.slices import biased_stripe
+from coeld.store.tail import kv_source
 from coeld.store.tensors import feed_forward_norms
 
 Table = NDArray[np.int64]
@@ -103,8 +105,8 @@ class Graph:
 def layers_graph(manifest: Manifest, trunk: Sequence[Weights], layers: range) -> Graph:
     """Build the graph of some layers, from hidden states to hidden states.
 
-    In the model's last layer only the pass's `outputs` go further than attention. At the end, all
-    ranks get all residual streams.
+    In the last layer with a cache, only the pass's `outputs` go further than attention. A tail
+    needs a graph of its own. At the end, all ranks get all residual streams.
     """
     shape = manifest.shape
     graph, streams = Graph(shape.residual_width), shape.streams.count if shape.streams else 0
@@ -114,9 +116,11 @@ def layers_graph(manifest: Manifest, trunk: Sequence[Weights], layers: range) ->
             graph.add("Ngrams", ngrams=ngrams, epsilon=shape.norm_epsilon)
         mixer = attention if isinstance(shape.mixer(layer), Attention) else _recurrent
         mixer(graph, shape, manifest.layer_shards[layer], layer, trunk[layer], manifest.shards)
-        if layer == shape.layers - 1:
+        if layer == shape.tail_start - 1:
             graph.add("PickOutputs", streams=streams)
         _feed_forward(graph, manifest, layer, trunk[layer])
+        if shape.layer_embedding:
+            _layer_embedding(graph, shape, layers, layer, trunk[layer])
     if streams:
         graph.add("CollectStreams", streams=streams)
     return graph
@@ -238,6 +242,7 @@ def attention(
         gated=mixer.gated,
         value_norm=mixer.value_norm,
         keys_as_values=mixer.keys_as_values,
+        kv_distance=layer - kv_source(shape, layer),
         normed_together=shape.qk_norm == "all",
         scale=shape.attention_scale,
         post_norms=trunk.tensors.get("attention_post_norm"),
@@ -290,7 +295,8 @@ def _feed_forward(graph: Graph, manifest: Manifest, layer: int, trunk: Weights) 
     have the same gate weight, in a dense model 1: swiglu(x) = sum of swiglu_slice(x)."""
     shape, shared, tensors = manifest.shape, manifest.layer_shared_slices[layer], trunk.tensors
     routing = shape.routing or Routing("softmax", False)
-    others = _input_attributes(graph, shape, trunk, "ffn") | _expert_attributes(shape)
+    others = _input_attributes(graph, shape, trunk, "ffn")
+    others |= _expert_attributes(shape.of_layer(layer))
     if shape.routes(layer):
         others["router"] = graph.matrix(trunk, "router", shape.routed, shape.hidden)
     if shape.post_norms:
@@ -304,7 +310,7 @@ def _feed_forward(graph: Graph, manifest: Manifest, layer: int, trunk: Weights) 
         shared_width=shared and shape.shared_width_of(layer) // shared,
         routed=shape.routed,
         chosen=0 if layer < shape.dense_layers else shape.top_k // shape.slices,
-        layer_scale=float(tensors["layer_scale"][0]) if "layer_scale" in tensors else 1.0,
+        layer_scale=1.0 if shape.layer_embedding else _layer_scale(trunk),
         router_epsilon=routing.epsilon,
         sigmoid=routing.score == "sigmoid",
         renormalise=routing.renormalise,
@@ -314,6 +320,27 @@ def _feed_forward(graph: Graph, manifest: Manifest, layer: int, trunk: Weights) 
         scales=tensors.get("router.scale"),
         **others,
     )
+
+
+def _layer_embedding(graph: Graph, shape: Shape, layers: range, layer: int, trunk: Weights) -> None:
+    """Add a per-layer embedding. The pass brings the table's rows for all of `layers`."""
+    width = shape.layer_embedding
+    graph.add(
+        "LayerEmbedding",
+        width=width,
+        first=layers.index(layer) * width,
+        stride=len(layers) * width,
+        epsilon=shape.norm_epsilon,
+        scale=_layer_scale(trunk),
+        alpha=shape.activation.alpha,
+        cubic=shape.activation.cubic,
+        **{each[0]: graph.matrix(trunk, *each) for each in layer_embedding_matrices(shape)},
+        **_tensors(trunk, "ple_norm", "ple_post_norm"),
+    )
+
+
+def _layer_scale(trunk: Weights) -> float:
+    return float(trunk.tensors["layer_scale"][0]) if "layer_scale" in trunk.tensors else 1.0
 
 
 def _expert_attributes(shape: Shape) -> dict[str, Attribute]:

@@ -35,6 +35,7 @@ from coeld.engine.model.work_speed import WorkSpeed
 from coeld.store.manifest import Manifest
 from coeld.store.shape import SHARDED, Attention
 from coeld.store.store import Store
+from coeld.store.tail import kv_source
 from coeld.store.tile_formats import TILE_ROWS
 
 F32: Final = np.float32
@@ -87,8 +88,12 @@ class Runner:
         """Read what every device holds of the layers. The kernels compute some of it, so call this
         again when faulty ones have been replaced."""
         layers = [_unsharded(self._store, self.manifest, at) for at in range(self.shape.layers)]
+        tail = range(self.shape.tail_start, self.shape.layers)
+        for at in tail:
+            layers[at].tensors["balance"] = layers[kv_source(self.shape, at)].tensors["balance"]
         self._layers = lru_cache(GRAPHS_MAX)(partial(layers_graph, self.manifest, layers))
-        self._layers(range(self.shape.layers))  # now, so that the first token does not wait
+        for some in filter(None, (range(tail.start), tail)):
+            self._layers(some)  # now, so that the first token does not wait
 
     def pass_args(self, experts: Table, shards: Table) -> structs.Pass:
         """Build the kernels' arguments for a pass with these weights, which the caller keeps
@@ -112,16 +117,23 @@ class Runner:
         tokens: int,
         outputs: Sequence[int],
         ngrams: Rows | None = None,
+        embedded: Rows | None = None,
     ) -> Rows:
-        """Return the hidden states after these layers; after the model's last, only the rows
-        `outputs`. `tokens` is the length of the longest sequence. `x` may be embeddings, which
-        enter all residual streams. `ngrams` has the tokens' rows of the n-gram table."""
+        """Return the hidden states after these layers; after the last one with a cache, only the
+        rows `outputs`. `tokens` is the length of the longest sequence. `x` may be embeddings, which
+        enter all residual streams. `ngrams` has what these layers read of the embedding table.
+        Per-layer embeddings also need the first layer's input, `embedded`."""
         if (streams := self.shape.streams) and x.shape[1] == self.shape.hidden:
             x = np.tile(x, streams.count)
         if (table := self.shape.ngrams) and table.layer in layers:
             assert ngrams is not None
             assert ngrams.shape == (len(x), table.width)
             args.ngrams = ngrams.ctypes.data
+        if width := self.shape.layer_embedding:
+            assert ngrams is not None
+            assert embedded is not None
+            assert (ngrams.shape, embedded.shape) == ((len(x), len(layers) * width), x.shape)
+            args.ngrams, args.embedded = ngrams.ctypes.data, embedded.ctypes.data
         thread = threading.get_ident()
         self._running.add(thread)
         self.passes += 1
@@ -208,6 +220,6 @@ def _unsharded(store: Store, manifest: Manifest, layer: int) -> Weights:
     shape, ref = manifest.shape, manifest.trunk[layer]
     stored = store.tensors(ref).items()
     own = {name: by_stream(name, a).copy() for name, a in stored if not name.startswith(SHARDED)}
-    if isinstance(mixer := shape.mixer(layer), Attention):
+    if isinstance(mixer := shape.mixer(layer), Attention) and not mixer.shares_kv:
         own["balance"] = key_balance(shape, mixer, Weights(ref, dict(stored)))
     return Weights(ref, own)

@@ -20,6 +20,7 @@ from coeld.store.shape import (
     mixer_matrices,
     shared_matrices,
 )
+from coeld.store.tail import kv_source
 from coeld.store.tile_formats import TILE_ROWS
 
 Tensors = Mapping[str, Array]
@@ -29,6 +30,8 @@ class Carried(NamedTuple):
     """Describes a shard of a mixer, or a slice of the shared expert."""
 
     attends: bool
+    layer: int
+    """This is its carrier's layer, except in a tail (coeld.store.tail)."""
     place: int
     """This is its index among the layer's shards, or among its experts."""
     matrices: Matrices
@@ -38,15 +41,16 @@ class Carried(NamedTuple):
 
 def carried_by(manifest: Manifest) -> dict[Lot, list[Carried]]:
     found: dict[Lot, list[Carried]] = {}
-    for layer, source in enumerate(manifest.trunk):
-        cache, slices = manifest.caches[layer], manifest.layer_shared_slices[layer]
-        for make, count, each in (_shard, cache.shards, cache.carriers), (_shared_slice, slices, 1):
-            for index, lots in enumerate(
-                shard_carriers(layer, manifest.shape.experts, count, each)
-            ):
-                carried = make(manifest.shape, layer, source, index, count)
+    shape = manifest.shape
+    for layer, blob in enumerate(manifest.trunk):
+        source = kv_source(shape, layer)
+        cache, slices = manifest.caches[source], manifest.layer_shared_slices[layer]
+        kinds = (_shard, source, cache.shards, cache.carriers), (_shared_slice, layer, slices, 1)
+        for make, at, count, each in kinds:
+            for index, lots in enumerate(shard_carriers(at, shape.experts, count, each)):
+                carried = make(shape, layer, blob, index, count)
                 for expert in set(lots):
-                    found.setdefault(Lot(layer, expert), []).append(carried)
+                    found.setdefault(Lot(at, expert), []).append(carried)
     return found
 
 
@@ -59,12 +63,12 @@ def _shard(shape: Shape, layer: int, source: BlobRef, index: int, count: int) ->
     def rows(name: str, tensors: Tensors) -> Array:
         matrix, tensor = name.partition(".")[0], tensors[name]
         if matrix == "qkv" and isinstance(mixer, Attention):
-            return _part(np.split(tensor, np.cumsum(mixer.projections[:-1])), index, count, 0)
+            return _part(np.split(tensor, np.cumsum(mixer.projections)[:-1]), index, count, 0)
         return _part(np.split(tensor, groups.get(matrix, 1)), index, count, 0)
 
     matrices = _divided(whole, count)
     cut = _cut(source, matrices, index, count, rows, groups.get("o", 1))
-    return Carried(True, index, matrices, cut)
+    return Carried(True, layer, index, matrices, cut)
 
 
 def _groups(mixer: Mixer) -> dict[str, int]:
@@ -98,7 +102,8 @@ def _shared_slice(shape: Shape, layer: int, source: BlobRef, index: int, count: 
         both = [np.split(whole[each], count)[index] for each in (name, name.replace("gate", "up"))]
         return np.stack(both, 1).reshape(-1, *both[0].shape[1:])
 
-    return Carried(False, shape.parts + index, matrices, _cut(source, matrices, index, count, rows))
+    cut = _cut(source, matrices, index, count, rows)
+    return Carried(False, layer, shape.parts + index, matrices, cut)
 
 
 def _cut(

@@ -243,6 +243,8 @@ class IncomingCalls:
         table = runner.manifest.ngram_table
         if len(batch.ngrams) != (tokens * table.token_bytes if table else 0):
             raise FrameError(f"{len(batch.ngrams)} bytes of n-gram rows for {tokens} tokens")
+        if len(batch.embedded) not in (0, 4 * tokens * runner.shape.hidden):
+            raise FrameError(f"{len(batch.embedded)} bytes of embeddings for {tokens} tokens")
         for number, position, keys, outputs, draft, images, pruning in batch.segments:
             fits = position <= self._lengths.get(number, -1) and outputs <= len(keys) > draft
             fits &= all(one.stop <= other.start for one, other in pairwise(images))

@@ -48,6 +48,7 @@ from coeld.host.cgroups import cpu_cores
 from coeld.sizing.lot_sets import LotSet, from_bytes, lot_runs, to_bytes
 from coeld.sizing.shares import borders, carriers, shard_carriers
 from coeld.store.manifest import Manifest
+from coeld.store.tail import kv_source
 from coeld.wire.layout import Block, shares
 
 
@@ -196,6 +197,7 @@ def _holders(
     for layer, cache in enumerate(manifest.caches):
         lots = shard_carriers(layer, shape.experts, cache.shards, cache.carriers)
         of_shards[layer, : cache.shards] = np.bitwise_or.reduce(owners[layer, lots], axis=1)
+    of_shards = of_shards[[kv_source(shape, layer) for layer in range(shape.layers)]]
     of_shared = of_experts[:, :1].repeat(manifest.shared_slices, 1)  # unused rows need a holder too
     for layer, count in enumerate(manifest.layer_shared_slices):
         of_shared[layer, :count] = of_experts[layer, carriers(layer, shape.experts, count)]

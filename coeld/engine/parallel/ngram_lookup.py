@@ -80,7 +80,7 @@ class RowLookup:
         ]
         working = sorted(holders - self._peers.health.excluded_ranks().keys())
         if not holders:
-            raise RowsMissing(f"no reachable device has part {part} of the n-gram table")
+            raise RowsMissing(f"no reachable device has part {part} of the embedding table")
         return (working or holders)[part % len(working or holders)]
 
     def _ask(self, wanted: dict[NodeId, RowIds]) -> dict[NodeId, tuple[Encoded, Found]]:

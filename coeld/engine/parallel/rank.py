@@ -41,7 +41,7 @@ from coeld.engine.model.kv_cache.page_format import Share
 from coeld.engine.model.limits import EngineLimits
 from coeld.engine.model.native import structs
 from coeld.engine.model.native.structs import KernelSegment
-from coeld.engine.model.ngram_rows import decode_rows
+from coeld.engine.model.ngram_rows import layer_inputs
 from coeld.engine.model.offload.offloader import Offloader
 from coeld.engine.model.progress import PROGRESS
 from coeld.engine.model.runner import Runner
@@ -49,12 +49,14 @@ from coeld.engine.model.work_log import WORK_LOG
 from coeld.engine.parallel.kv_copies.fetcher import Fetcher, PageFetch
 from coeld.engine.parallel.kv_copies.restore import Restorer
 from coeld.engine.parallel.mesh import Mesh
-from coeld.engine.parallel.micro_batches import halves, interleaved
+from coeld.engine.parallel.micro_batches import interleaved
+from coeld.engine.parallel.pass_inputs import PassInputs
 from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.waits import WaitTuner
 from coeld.errors import FrameError, Interrupted, PeerError, PeerRefused
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import LotSet, layer_set
+from coeld.store.tail import last_border
 from coeld.wire.layout import StageBlocks, shares
 
 
@@ -90,26 +92,6 @@ class Local(NamedTuple):
         return usable & ~held.on_disk & layer_set(stage[0].layers, experts)
 
 
-class PassInputs(NamedTuple):
-    """Holds the tokens of a pass, once the KV cache has room for them."""
-
-    segments: Sequence[Segment]
-    described: Sequence[KernelSegment]
-    hidden: Rows
-    ngrams: Rows | None
-
-    def halves(self) -> list["PassInputs"]:
-        """Split a single segment into two micro-batches."""
-        (segment,), (whole,), parts = self.segments, self.described, []
-        for half in halves(segment):
-            first, count = half.position - segment.position, len(half.keys)
-            rows = slice(first, first + count)
-            described = whole._replace(position=half.position, tokens=count)
-            ngrams = None if self.ngrams is None else self.ngrams[rows]
-            parts.append(PassInputs([half], [described], self.hidden[rows], ngrams))
-        return parts
-
-
 class Rank:
     """Implements coeld.engine.model.batch.Stage. A `guest` works for another device's requests."""
 
@@ -128,7 +110,13 @@ class Rank:
         self._fetches: dict[int, PageFetch] = {}
         self._unsealed: Sequence[Segment] = ()
         """These segments of the last pass wait for `seal`."""
-        self._last = layers.stop == local.runner.shape.layers
+        shape = local.runner.shape
+        self._last = layers.stop == shape.layers
+        if (layers.start if self._last else layers.stop) > last_border(shape):
+            raise PeerRefused("the stage divides layers that share a KV cache")
+        self._front = range(layers.start, min(layers.stop, shape.tail_start))
+        self._tail = range(self._front.stop, layers.stop)
+        """Only tokens with outputs pass these layers (coeld.store.tail)."""
         self._built_for = self._conditions()
         self._head: _HeadRank | None = None
 
@@ -262,14 +250,14 @@ class Rank:
         self.row_counts = np.zeros((len(segments), len(RowCount)), np.uint32)
         args.row_counts = self.row_counts.ctypes.data
         args.page = self.tables[segments[0].sequence].share.format.for_kernels
-        if hidden is None:
-            hidden = runner.embed([key & TOKEN_MASK for each in segments for key in each.keys])
-        inputs = PassInputs(segments, described, hidden, self._ngrams(batch))
+        inputs = self._inputs(batch, hidden, described)
         paging = self._local.offloader.paging if held.on_disk & self._lots else _all_resident
-        is_decode = sum(each.outputs for each in segments) == len(hidden) and not batch.unscored
-        with paging(len(hidden) if is_decode else 0) as pager:
+        is_decode = sum(each.outputs for each in segments) == rows and not batch.unscored
+        with paging(rows if is_decode else 0) as pager:
             args.pager = pager
-            out = self._run_halves(inputs, args) if split else self._run_layers(inputs, args)
+            out = (self._run_halves if split else self._run_layers)(self._front, inputs, args)
+            if self._tail and inputs.output_rows:
+                out = self._run_layers(self._tail, inputs.outputs(out), args)
         if self._mesh:
             took = self._mesh.end()
             if batch.trial is not None:
@@ -280,7 +268,7 @@ class Rank:
         self._unsealed = segments
         return out
 
-    def _run_layers(self, inputs: PassInputs, args: structs.Pass) -> Rows:
+    def _run_layers(self, layers: range, inputs: PassInputs, args: structs.Pass) -> Rows:
         runner, segments = self._local.runner, inputs.segments
         described = array("q", chain.from_iterable(inputs.described))
         args.segments, args.segment_count = described.buffer_info()[0], len(segments)
@@ -292,17 +280,18 @@ class Rank:
             plans = row_plans(segments, runner.shape.layers, ranks)
             args.plans, args.pruned_layers = plans.ctypes.data, len(plans)
         longest = max(each.position + len(each.keys) for each in segments)
-        rows = _output_rows(segments) or [0]
-        return runner.forward(self.layers, inputs.hidden, args, longest, rows, inputs.ngrams)
+        rows = inputs.output_rows or [0]
+        table = layer_inputs(runner.manifest, inputs.table_rows, layers)
+        return runner.forward(layers, inputs.hidden, args, longest, rows, table, inputs.embedded)
 
-    def _run_halves(self, inputs: PassInputs, args: structs.Pass) -> Rows:
+    def _run_halves(self, layers: range, inputs: PassInputs, args: structs.Pass) -> Rows:
         assert self._mesh is not None
         channels, parts = self._mesh.channels, inputs.halves()
 
         def run(index: int) -> Rows:
             own = structs.Pass.from_buffer_copy(args)
             own.group = channels[index].address
-            return self._run_layers(parts[index], own)
+            return self._run_layers(layers, parts[index], own)
 
         first, second = interleaved(channels, run, self._local.runner.shape.streams is not None)
         if self._last and not parts[0].segments[0].outputs:
@@ -352,15 +341,20 @@ class Rank:
             self._end_fetch(number)
             self._local.kv.release(table)
 
-    def _ngrams(self, batch: Batch) -> Rows | None:
-        """Return the tokens' n-gram embeddings, if one of these layers takes them."""
-        ngrams, table = self._local.runner.shape.ngrams, self._local.runner.manifest.ngram_table
-        if ngrams and table and ngrams.layer in self.layers:
-            return decode_rows(table, batch.ngrams)
-        return None
+    def _inputs(
+        self, batch: Batch, hidden: Rows | None, described: list[KernelSegment]
+    ) -> PassInputs:
+        runner, segments, embedded = self._local.runner, batch.segments, hidden
+        if batch.embedded:
+            embedded = np.frombuffer(batch.embedded, np.float32).reshape(-1, runner.shape.hidden)
+        elif embedded is None or runner.shape.layer_embedding:
+            embedded = runner.embed([key & TOKEN_MASK for each in segments for key in each.keys])
+        table_rows = np.frombuffer(batch.ngrams, np.uint8).reshape(len(embedded), -1)
+        hidden = embedded if hidden is None else hidden
+        return PassInputs(segments, described, hidden, table_rows, embedded)
 
     def _share(self, opening: Opening) -> Share:
-        fmt, layers = self._local.kv.formats[opening.kv_bits], self.layers
+        fmt, layers = self._local.kv.formats[opening.kv_bits], self._front
         shards = np.zeros((fmt.slots[0], fmt.slots[1] - 1), np.bool_)
         own = self._mesh.shards[layers.start : layers.stop] if self._mesh else True
         shards[layers.start : layers.stop] = own
@@ -412,12 +406,3 @@ class _HeadRank(Rank):
 
 def _all_resident(_decoded: int) -> contextlib.nullcontext[int]:
     return contextlib.nullcontext(0)
-
-
-def _output_rows(segments: Sequence[Segment]) -> list[int]:
-    rows: list[int] = []
-    end = 0
-    for segment in segments:
-        end += len(segment.keys)
-        rows += range(end - segment.outputs, end)
-    return rows

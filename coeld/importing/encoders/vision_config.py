@@ -185,9 +185,9 @@ def _tower(checkpoint: Checkpoint, family: Family, keys: _Keys, shape: Shape) ->
     elif family == "gemma4":
         token = (keys.patch_size * merge) ** 2
         own = {"pixels_min": 70 * token, "pixels_max": keys.max_soft_tokens * token}
-        own["bidirectional"] = checkpoint.kind == "gguf" or bool(
-            text.get("use_bidirectional_attention")
-        )
+        # No GGUF key says so, but E2B and E4B attend causally.
+        by_default = checkpoint.kind == "gguf" and not shape.layer_embedding
+        own["bidirectional"] = by_default or bool(text.get("use_bidirectional_attention"))
     else:
         half = len(shape.rope.inverse_frequencies)
         sections = _object(text.get("rope_parameters")).get("mrope_section")

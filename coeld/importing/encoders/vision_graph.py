@@ -191,12 +191,26 @@ class VisionGraph(GraphBuilder):
         chosen = np.arange(n) if rows is None else rows
         whole = self._tensor(f"{name}.weight", n, k)
         label = f"{name}.{chosen[0]}"
+        x = self._clamped(x, f"{name}.input")
         if self._quantized:
             y = self._int8_product(x, label, (len(chosen), k), lambda: whole()[chosen])
         else:
             matrix = self._floats(label, (k, len(chosen)), lambda: whole()[chosen].T)
             y = self._op("MatMul", x, matrix)
-        return self._biased(y, name, n, chosen)
+        return self._clamped(self._biased(y, name, n, chosen), f"{name}.output")
+
+    def _clamped(self, x: str, name: str) -> str:
+        """Applies the limits that Gemma 4 E2B and E4B have around each matrix."""
+        if f"{name}_min" not in self._config.names:
+            return x
+        ends = (f"{name}_{end}" for end in ("min", "max"))
+        return self._op("Clip", x, *(self._floats(end, (), self._limit(end)) for end in ends))
+
+    def _limit(self, name: str) -> Read:
+        """Unlike a weight, a limit may be infinite."""
+        self._tensor(name, 1)
+        checkpoint, own = self._config.checkpoint, self._config.names[name]
+        return lambda: checkpoint.tensors[own].decode(checkpoint.read_bytes(own))
 
     def _int8_product(self, x: str, name: str, shape: tuple[int, int], read: Read) -> str:
         """Both factors have one scale for each row, for which ONNX Runtime's kernels are twice as

@@ -57,7 +57,7 @@ class VisionImport:
             found = f"a vision encoder of the type {name!r}" if name else "no vision encoder"
             raise UnsupportedModel(
                 f"{source.source} has {found}. coeld runs those of SmolVLM, Qwen3.5, 3.6 and 4, "
-                "and Gemma 4 26B and 31B, from safetensors or an mmproj file."
+                "and Gemma 4 except the 12B, from safetensors or an mmproj file."
             )
         if f'"{IMAGE_TOKEN[family]}"'.encode() not in tokenizer:
             raise UnsupportedModel(f"{source.source} is the vision encoder of another model.")

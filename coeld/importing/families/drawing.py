@@ -84,6 +84,22 @@ class Blueprint:
     layers_prefix: str
     padding: int = 0
     """Each of `expert_sources` gets this many more neurons, whose weights are zero."""
+    tail_sources: tuple[Expert, ...] = ()
+    """These replace `expert_sources` in a tail with wider experts."""
+    layer_table: TensorSource | None = None
+    """Holds the per-layer embeddings, with a row for each token."""
+
+    def of_layer(self, layer: int) -> "Blueprint":
+        """Returns the blueprint in which all experts are as wide as this layer's."""
+        shape = self.shape.of_layer(layer)
+        factor = self.shape.tail_widening if layer >= shape.tail_start else 1
+        sources = self.tail_sources if factor > 1 else self.expert_sources
+        return replace(self, shape=shape, expert_sources=sources, padding=self.padding * factor)
+
+    @property
+    def reread(self) -> set[str]:
+        """Names the tensors that every layer reads, which a download must therefore keep."""
+        return {s.name for each in self.trunk_sources[0].values() for s in each if s.common}
 
     def experts_of(self, layer: int) -> range:
         """Returns the indices into `expert_sources` that a layer has."""
@@ -135,9 +151,10 @@ class Blueprint:
     def expert(self, layer: int, index: int) -> dict[str, Floats]:
         """Reads one expert, or a dense layer's whole block, with its padding and named as `Expert`.
         Raises BadModelFile."""
-        sources, prefix = self.expert_sources[index].items(), self.prefix(layer)
+        own = self.of_layer(layer)
+        sources, prefix = own.expert_sources[index].items(), self.prefix(layer)
         read = ((name, source.read(self.checkpoint, prefix)) for name, source in sources)
-        return {name: padded(name, values, self.padding) for name, values in read}
+        return {name: padded(name, values, own.padding) for name, values in read}
 
 
 def padded(name: str, values: NDArray[Any], count: int) -> NDArray[Any]:
@@ -155,7 +172,7 @@ def build_blueprint(checkpoint: Checkpoint, family: Family, slices: int | None) 
     shape = read_shape(settings, family, traits)
     block = min(_block(shape), traits.block_max)
     gguf, h, width = settings.gguf, shape.hidden, shape.residual_width
-    root = "" if gguf else _root(settings)
+    root = "" if gguf else text_root(settings)
     embedding = TensorSource(_embedding(settings), (shape.vocab, h))
     head = TensorSource("output.weight" if gguf else LM_HEAD, embedding.shape)
     tied = settings.flag("tie_word_embeddings", "", default=not settings.has(head.name))
@@ -168,6 +185,7 @@ def build_blueprint(checkpoint: Checkpoint, family: Family, slices: int | None) 
             expert[name] = expert[name].scaled(traits.residual_scale)
     if shape.layers > len(checkpoint.tensors):
         settings.bad("num_hidden_layers", "block_count", shape.layers)
+    widest = shape.of_layer(shape.layers - 1)
     blueprint = Blueprint(
         checkpoint=checkpoint,
         shape=shape,
@@ -182,6 +200,8 @@ def build_blueprint(checkpoint: Checkpoint, family: Family, slices: int | None) 
         expert_sources=tuple(experts),
         block=block,
         layers_prefix="blk." if gguf else f"{root}layers.",
+        tail_sources=(feed(widest, traits, 0),) if shape.tail_widening > 1 else (),
+        layer_table=_layer_table(settings, shape) if shape.layer_embedding else None,
     )
     settings.refuse_unread_keys()
     _check(blueprint, traits.skipped)
@@ -195,13 +215,19 @@ def _output_gates(prefix: str, shape: Shape) -> dict[str, TensorSource]:
     }
 
 
-def _root(settings: Settings) -> str:
+def _layer_table(settings: Settings, shape: Shape) -> TensorSource:
+    names = f"{text_root(settings)}embed_tokens_per_layer.weight", "per_layer_token_embd.weight"
+    return tensor(settings, *names, shape.vocab, shape.layers * shape.layer_embedding)
+
+
+def text_root(settings: Settings) -> str:
+    """Returns the prefix of the language model's tensors in a Hugging Face folder."""
     found = (root for root in MULTIMODAL if settings.has(f"{root}embed_tokens.weight"))
     return next(found, "model.")
 
 
 def _embedding(settings: Settings) -> str:
-    return "token_embd.weight" if settings.gguf else f"{_root(settings)}embed_tokens.weight"
+    return "token_embd.weight" if settings.gguf else f"{text_root(settings)}embed_tokens.weight"
 
 
 def read_shape(settings: Settings, family: Family, traits: Traits) -> Shape:
@@ -245,6 +271,8 @@ def read_shape(settings: Settings, family: Family, traits: Traits) -> Shape:
         logit_cap=traits.logit_cap,
         streams=traits.streams,
         ngrams=traits.ngrams,
+        layer_embedding=traits.layer_embedding,
+        tail_widening=traits.tail_widening,
     )
     if odd := next((mixer for mixer in shape.mixers if not runs(shape, mixer)), None):
         raise UnsupportedModel(
@@ -330,7 +358,7 @@ def _attention(settings: Settings, traits: Traits, mixer: Attention, h: int, lay
     if o_bias:
         trunk["o.b"] = (one("self_attn.o_proj.bias", "attn_output.bias", h),)
     if traits.qk_norm != "none":
-        for name, width in ("q_norm", q), ("k_norm", kv):
+        for name, width in (("q_norm", q), ("k_norm", kv))[: len(mixer.projections)]:
             size = width if traits.qk_norm == "all" else d
             trunk[name] = (_norm(settings, traits, f"self_attn.{name}", f"attn_{name}", size),)
     if traits.sinks:
@@ -391,16 +419,16 @@ def _gguf_expert(joined: bool, shape: Shape, traits: Traits, expert: int) -> Exp
 
 def _tensors(blueprint: Blueprint) -> Iterator[tuple[str, tuple[int, ...]]]:
     """Yields the names and shapes of all tensors that are needed, some of them several times."""
-    ends = blueprint.embedding, blueprint.head, blueprint.norm
-    for source in (*ends, *blueprint.output_gates.values()):
+    ends = blueprint.embedding, blueprint.head, blueprint.norm, blueprint.layer_table
+    for source in (*filter(None, ends), *blueprint.output_gates.values()):
         yield source.name, source.shape
-    experts = [source for expert in blueprint.expert_sources for source in expert.values()]
-    experts += [source.beside for source in experts if source.beside is not None]
-    of_experts = {source.name: source.shape for source in experts}
     for layer, trunk in enumerate(blueprint.trunk_sources):
-        shapes = {source.name: source.shape for sources in trunk.values() for source in sources}
-        for name, shape in (shapes | (of_experts if blueprint.experts_of(layer) else {})).items():
-            yield blueprint.prefix(layer) + name, shape
+        experts = blueprint.of_layer(layer).expert_sources if blueprint.experts_of(layer) else ()
+        sources = [source for each in trunk.values() for source in each]
+        sources += [source for expert in experts for source in expert.values()]
+        sources += [source.beside for source in sources if source.beside is not None]
+        for source in {source.name: source for source in sources}.values():
+            yield source.full_name(blueprint.prefix(layer)), source.shape
 
 
 def untie_trained_head(blueprint: Blueprint) -> bool:

@@ -39,12 +39,19 @@ class TensorSource:
     """Names the exponents of MXFP4 weights in safetensors."""
     scale: float = 1.0
     """Multiplies all values."""
+    common: bool = False
+    """All layers read this tensor, so its name has no layer's prefix."""
+    rows: tuple[int, ...] = ()
+    """If set, only the rows from the first to before the second of these are read."""
+
+    def full_name(self, prefix: str) -> str:
+        return self.name if self.common else prefix + self.name
 
     def kind(self, checkpoint: Checkpoint, prefix: str = "") -> str:
         """Returns the format that holds its values exactly; "" if it is not quantized."""
         if checkpoint.kind != "gguf":
             return "MXFP4" if self.beside else ""
-        kind = checkpoint.tensors[prefix + self.name].type
+        kind = checkpoint.tensors[self.full_name(prefix)].type
         return kind if kind in PARSERS else ""
 
     def read(self, checkpoint: Checkpoint, prefix: str = "") -> Floats:
@@ -61,11 +68,12 @@ class TensorSource:
         """Reads a quantized matrix as rows of ggml blocks, without `scale`. Raises BadModelFile."""
         if self.beside is not None:
             return self.change(mxfp4.to_ggml(*self._mxfp4(checkpoint, prefix)))
-        return self.change(self._own(checkpoint.read_bytes, prefix).reshape(self.shape[-2], -1))
+        data = self._own(checkpoint.read_bytes, prefix)
+        return self.change(data if self.rows else data.reshape(self.shape[-2], -1))
 
     def _own(self, read: Callable[..., NDArray[Any]], prefix: str) -> NDArray[Any]:
         if self.index is None:
-            return read(prefix + self.name)
+            return read(self.full_name(prefix), *self.rows)
         return read(prefix + self.name, self.index, self.index + 1).squeeze(0)
 
     def _mxfp4(self, checkpoint: Checkpoint, prefix: str) -> list[NDArray[np.uint8]]:
@@ -142,6 +150,8 @@ class Traits:
     logit_cap: float = 0.0
     streams: Streams | None = None
     ngrams: Ngrams | None = None
+    layer_embedding: int = 0
+    tail_widening: int = 1
     epsilon_key: str = "rms_norm_eps"
     final_norm: tuple[str, str] = ("norm", "output_norm")
     output_gates: tuple[str, str] = ("", "")

@@ -44,8 +44,8 @@ model in which it does not follow from the size of a head."""
 TOWERS: Final = "vision_tower.", "multi_modal_projector."
 
 
-def dense_traits(settings: Settings) -> Traits:
-    """Returns what Gemma 3 and 4 have in common."""
+def dense_traits(settings: Settings, width: int = 0) -> Traits:
+    """Returns what Gemma 3 and 4 have in common. `width` replaces the configuration's."""
     settings.ignore_groups("vision.", "mm.", "audio.")
     settings.require("hidden_activation", "", "gelu_pytorch_tanh")
     settings.require("attention_bias", "", False)
@@ -54,7 +54,7 @@ def dense_traits(settings: Settings) -> Traits:
         qk_norm="head",
         embedding_scale=sqrt(settings.count("hidden_size", "embedding_length")),
         activation=GEGLU,
-        width=settings.count("intermediate_size", "feed_forward_length"),
+        width=width or settings.count("intermediate_size", "feed_forward_length"),
         post_norms=True,
         logit_cap=settings.number(*capping) if settings.value(*capping) else 0.0,
         ffn_norm=("pre_feedforward_layernorm", "ffn_norm"),

@@ -1,8 +1,8 @@
-"""Describes Gemma 4 12B, 31B and 26B-A4B: the blocks of Gemma 3, with a scale for each layer.
+"""Describes Gemma 4: the blocks of Gemma 3, with a scale for each layer.
 
 Window layers and full layers have different heads and RoPE; in the latter only the highest
 frequencies turn ("proportional"), and the keys serve as values. In the 26B the dense block runs
-beside routed experts. E2B and E4B (per-layer embeddings, shared KV) are refused.
+beside routed experts. `gemma4_edge` has what E2B and E4B add.
 """
 
 from dataclasses import replace
@@ -23,6 +23,13 @@ from coeld.importing.families.family import (
     tensor,
 )
 from coeld.importing.families.gemma3 import POST_NORMS, dense_traits
+from coeld.importing.families.gemma4_edge import (
+    EMBEDDING,
+    SHARED_LAYERS,
+    layer_embedding,
+    read_edge,
+    with_edge,
+)
 from coeld.importing.families.rope import plain_frequencies, read_factors, rounded_rope
 from coeld.importing.families.settings import COUNTS, Settings, is_number
 from coeld.importing.formats.ollama_gguf import ENCODER_TENSORS
@@ -41,26 +48,21 @@ EXPERTS = fused_experts("experts.{}_proj")
 
 def read(settings: Settings, per_layer_input: int = 256) -> Traits:
     """`per_layer_input` is transformers' default for the width of per-layer embeddings."""
-    settings.ignore("vocab_size_per_layer_input use_double_wide_mlp")  # only with the next two
-    settings.require(
-        "hidden_size_per_layer_input",
-        "embedding_length_per_layer_input",
-        0,
-        0 if settings.gguf else per_layer_input,
-    )
-    settings.require("num_kv_shared_layers", "attention.shared_kv_layers", 0)
     settings.require("use_bidirectional_attention", "", "vision")
-    common = dense_traits(settings)
+    edge = read_edge(settings, per_layer_input)
+    common = dense_traits(settings, edge.width)
     window_dim = settings.count("head_dim", "attention.key_length_swa")
     dense = replace(
         common,
-        mixers=_mixers(settings, window_dim),
+        mixers=_mixers(settings, window_dim, edge.tail),
         rope=_rope(settings, window_dim, full=False),
         attention_scale=1.0,
         skipped=(*(f"model.{tower}." for tower in TOWERS), *ENCODER_TENSORS),
     )
     if not settings.flag("enable_moe_block", "", default=bool(settings.value("", "expert_count"))):
-        return dense
+        return with_edge(settings, dense, edge)
+    settings.require(*EMBEDDING, 0, edge.layer_embedding)
+    settings.require(*SHARED_LAYERS, 0)
     return replace(
         dense,
         width=settings.count("moe_intermediate_size", "expert_feed_forward_length"),
@@ -72,7 +74,7 @@ def read(settings: Settings, per_layer_input: int = 256) -> Traits:
     )
 
 
-def _mixers(settings: Settings, window_dim: int) -> tuple[Attention, ...]:
+def _mixers(settings: Settings, window_dim: int, tail: range) -> tuple[Attention, ...]:
     layers = settings.count("num_hidden_layers", "block_count")
     slides = (
         settings.layers_of_type("sliding_attention", "full_attention")
@@ -87,13 +89,14 @@ def _mixers(settings: Settings, window_dim: int) -> tuple[Attention, ...]:
     return tuple(
         Attention(heads, count, window_dim, window, value_norm=True)
         if slides[at]
-        else _full(settings, at, heads, count)
+        else _full(settings, at, heads, count, slides.index(False) if at in tail else at)
         for at, count in enumerate(settings.kv_heads(COUNTS))
     )
 
 
-def _full(settings: Settings, at: int, heads: int, kv_heads: int) -> Attention:
-    has_values = any(settings.has(f"blk.{at}.attn_{name}.weight") for name in ("v", "qkv"))
+def _full(settings: Settings, at: int, heads: int, kv_heads: int, like: int) -> Attention:
+    """The tensors of layer `like` show whether it has values of its own."""
+    has_values = any(settings.has(f"blk.{like}.attn_{name}.weight") for name in ("v", "qkv"))
     absent = settings.gguf and not has_values
     same = settings.flag("attention_k_eq_v", "", default=absent)
     dim = settings.count("global_head_dim", "attention.key_length", 512)
@@ -141,7 +144,7 @@ def _rope(settings: Settings, dim: int, full: bool) -> Rope:
     return rounded_rope(plain_frequencies(theta, dim) * (np.arange(dim // 2) < part * dim // 2))
 
 
-def layer(settings: Settings, shape: Shape, _at: int) -> dict[str, TensorSource]:
+def layer(settings: Settings, shape: Shape, at: int) -> dict[str, TensorSource]:
     h, one = shape.hidden, partial(tensor, settings)
     names = NORMS if shape.routing else POST_NORMS
     found = {name: one(f"{a}.weight", f"{b}.weight", h) for name, (a, b) in names.items()}
@@ -150,6 +153,8 @@ def layer(settings: Settings, shape: Shape, _at: int) -> dict[str, TensorSource]
         found |= as_shared(feed_forward(dense, h, shape.shared_width))
         found["router_norm"] = one("router.scale", "ffn_gate_inp.scale", h).scaled(h**-0.5)
         found["router.scale"] = one("router.per_expert_scale", "ffn_down_exps.scale", shape.experts)
+    if shape.layer_embedding:
+        found |= layer_embedding(settings, shape, at)
     return found | {"layer_scale": one("layer_scalar", "layer_output_scale.weight", 1)}
 
 

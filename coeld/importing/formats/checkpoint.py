@@ -7,7 +7,7 @@ error, not a bus error. `coeld.importing.families` interprets the configuration.
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -86,13 +86,14 @@ class Checkpoint(ABC):
         contents = "".join(f"{p.name}\0{self._access.identity(p)}\n" for p in sorted(self.files))
         return sha256(os.fsencode(contents)).hexdigest()
 
-    def release(self) -> None:
-        """Lets the source free the tensors that were read in full, which are in the store now."""
+    def release(self, kept: Collection[str] = ()) -> None:
+        """Lets the source free the tensors that were read in full, which are in the store now,
+        except the `kept` ones."""
         read = {name: sum(size for _, size in reads) for name, reads in self._consumed.items()}
         left = [
             (tensor, self._discarded.get(name, 0))
             for name, tensor in self.tensors.items()
-            if read.get(name, 0) < tensor.bytes
+            if read.get(name, 0) < tensor.bytes or name in kept
         ]
         self._access.retain([(t.path, t.offset + done, t.bytes - done) for t, done in left])
 

@@ -53,14 +53,19 @@ class Allocation:
         self._statistics, self._columns = statistics, blueprint.shape.experts
         self._dense = blueprint.shape.dense_layers
         self._rest = trunk_bytes(blueprint, trunk_bits)
-        self.sizes = {bits: expert_bytes(blueprint, bits) for bits in widths}
+        layers = range(blueprint.shape.layers)
+        self.sizes = {bits: [expert_bytes(blueprint, bits, at) for at in layers] for bits in widths}
+        """Gives the bytes of an expert by its width and layer."""
 
     def fit(self, budget_bytes: int) -> WidthPlan:
         """Returns the plan with the least expected error within a budget. Raises BudgetTooSmall."""
         errors = self._statistics.errors
         rest = [WidthOption(0, self._rest, 0.0)]
         experts = [
-            [WidthOption(bits, size, errors[bits][layer][e]) for bits, size in self.sizes.items()]
+            [
+                WidthOption(bits, sizes[layer], errors[bits][layer][e])
+                for bits, sizes in self.sizes.items()
+            ]
             if layer >= self._dense
             else [WidthOption(min(self.sizes), 0, 0.0)]
             for layer in range(len(self._statistics.popularity))
@@ -75,7 +80,7 @@ class Allocation:
         """Returns the plan in which all experts have the same width."""
         layers = len(self._statistics.popularity)
         error = sum(map(sum, self._statistics.errors[bits]))
-        size = self._rest + (layers - self._dense) * self._columns * self.sizes[bits]
+        size = self._rest + self._columns * sum(self.sizes[bits][self._dense :])
         return WidthPlan(((bits,) * self._columns,) * layers, size, error)
 
     def curve(self) -> list[WidthPlan]:
@@ -84,9 +89,9 @@ class Allocation:
         return [self.fit(low + (high - low) * i // (POINTS - 1)) for i in range(POINTS)]
 
 
-def expert_bytes(blueprint: Blueprint, bits: int) -> int:
+def expert_bytes(blueprint: Blueprint, bits: int, layer: int = 0) -> int:
     """Returns the weight bytes of one expert."""
-    shape, form = blueprint.shape, MatrixFormat(bits, blueprint.block)
+    shape, form = blueprint.shape.of_layer(layer), MatrixFormat(bits, blueprint.block)
     total = sum(matrix_bytes(n, k, form) for _, n, k in expert_matrices(shape))
     if "gate.b" in blueprint.expert_sources[0]:
         total += sum(4 * n for _, n, _ in expert_matrices(shape))

@@ -27,10 +27,13 @@ from coeld.compression.weights import channel_mean_squares, smoothing
 from coeld.importing.families.drawing import Blueprint
 from coeld.store.qwen4 import Ngrams
 from coeld.store.shape import RATES, Activation, Attention, DeltaNet, Routing, Shape
+from coeld.store.tail import kv_source
 
 TOKENS_MAX: Final = 256
 CHUNK_BYTES: Final = 32 << 20
 """This much of a matrix is converted to float64 at a time."""
+INPUT: Final = -1
+"""Stands for the first layer's input, among layers."""
 
 Floats = NDArray[np.float32]
 Doubles = NDArray[np.float64]
@@ -52,6 +55,7 @@ class _Parallel(NamedTuple):
     """Is None in a dense model, whose block counts as the one routed expert."""
     routed: Doubles
     norms: Weights
+    """Also has the other tensors that end the layer."""
 
     def output(self, epsilon: float, error: Doubles | None = None) -> Doubles:
         """Returns the output of all tokens, or of the first ones with an `error` in their sum."""
@@ -61,7 +65,7 @@ class _Parallel(NamedTuple):
             both = rms_norm(both, self.norms["routed_post_norm"], epsilon)
             both += rms_norm(self.shared[first], self.norms["shared_post_norm"], epsilon)
         added = rms_norm(both, self.norms["ffn_post_norm"], epsilon)
-        return (self.residual[first] + added) * self.norms.get("layer_scale", 1)
+        return self.residual[first] + added
 
 
 class CalibrationPass:
@@ -79,11 +83,22 @@ class CalibrationPass:
         self._shape = shape = blueprint.shape
         self.layers = saved[0] if saved else 0
         """Counts the layers seen so far."""
-        states = np.frombuffer(saved[1]).copy() if saved else _embed(blueprint, tokens)
-        self.states: Doubles = states.reshape(len(tokens), shape.residual_width)
+        widths = _kept_widths(shape)
+        if saved:
+            columns = np.frombuffer(saved[1]).reshape(len(tokens), -1)
+            ends = np.cumsum([shape.residual_width, *widths.values()])
+            states, *kept = np.split(columns, ends[:-1], axis=1)
+        else:
+            states = _embed(blueprint, tokens)
+            kept = [
+                states if at == INPUT else np.zeros((len(tokens), n)) for at, n in widths.items()
+            ]
+        self.states: Doubles = states.copy()
         """Holds the residual streams side by side."""
+        self._kept: dict[int, Doubles] = dict(zip(widths, kept, strict=True))
+        """Holds what later layers read: keys and values by their layer, and the INPUT."""
         self.ngram_rows: Floats | None = None
-        """Holds the tokens' rows of the n-gram table. Without them the table is left out."""
+        """Holds the tokens' rows of the embedding table. Without them the table is left out."""
         self._injection: Doubles = np.ones((len(tokens), 1))
         """Holds the weight with which the current block's output joins each stream."""
         self.rows: Doubles = np.zeros((len(tokens), shape.hidden))
@@ -97,6 +112,10 @@ class CalibrationPass:
         self._parallel: _Parallel | None = None
         self._experts_left = 0
 
+    def saved(self) -> bytes:
+        """Returns the states from which another pass can continue."""
+        return np.hstack([self.states, *self._kept.values()]).tobytes()
+
     def trunk(self, weights: Weights) -> Weights:
         """Runs the next layer's trunk, and returns equivalent weights with smoothed channels."""
         self.layers += 1
@@ -109,7 +128,7 @@ class CalibrationPass:
             smooth[name] = weights[name] * into
         mixer = shape.mixer(self.layers - 1)
         if isinstance(mixer, Attention):
-            mixed = _attend(shape, mixer, normed, weights)
+            mixed = self._attention(mixer, normed, weights)
             if not mixer.value_norm and not mixer.keys_as_values:
                 _smooth_values(mixer, mixed, smooth)
         elif isinstance(mixer, DeltaNet):
@@ -123,6 +142,30 @@ class CalibrationPass:
         self.states += self._injected(y)
         self._before_experts(weights, smooth)
         return smooth
+
+    def _attention(self, mixer: Attention, normed: Doubles, weights: Weights) -> Doubles:
+        source, n = kv_source(self._shape, self.layers - 1), len(normed)
+        q, kv, gates = _projected(self._shape, mixer, normed, weights)
+        if mixer.shares_kv:
+            kv = self._kept[source][:n].reshape(n, -1, mixer.head_dim).swapaxes(0, 1)
+        elif source in self._kept:  # forks share the dictionary
+            self._kept = self._kept | {source: kv.swapaxes(0, 1).reshape(n, -1)}
+        mixed = _attend(self._shape, mixer, q, kv, weights.get("sinks"))
+        return (mixed * sigmoid(gates) if mixer.gated else mixed).reshape(n, -1)
+
+    def _layer_output(self, block: _Parallel, error: Doubles | None = None) -> Doubles:
+        """Ends a layer with post-norms. `error` is as for `_Parallel.output`."""
+        shape, weights, epsilon = self._shape, block.norms, self._shape.norm_epsilon
+        h = block.output(epsilon, error)
+        if width := shape.layer_embedding:
+            projected = times(self._kept[INPUT][: len(h)], weights["ple_in"]) / shape.hidden**0.5
+            p = rms_norm(projected, weights["ple_norm"], epsilon)
+            if self.ngram_rows is not None:
+                own = self.ngram_rows[: len(h), (self.layers - 1) * width : self.layers * width]
+                p += own.astype(np.float64) * width**0.5
+            inner = swiglu(times(h, weights["ple_gate"]), p / 2**0.5, shape.activation)
+            h += rms_norm(times(inner, weights["ple_out"]), weights["ple_post_norm"], epsilon)
+        return h * weights.get("layer_scale", 1)
 
     def _block_input(self, block: str, weights: Weights, smooth: Weights) -> tuple[Doubles, Floats]:
         """Returns a block's input and its smoothing factors, which it folds into the norm."""
@@ -147,14 +190,14 @@ class CalibrationPass:
     def carried(self, own: int) -> tuple[Floats, Floats]:
         """Returns the mean squares of the inputs of gate and up, and of down, for slice `own` of
         the last expert."""
-        width = self._shape.part_width
+        width = self._shape.of_layer(self.layers - 1).part_width
         return self.into_gate, self.into_down[own * width : (own + 1) * width]
 
     def fork(self, error: Doubles) -> "CalibrationPass":
         """Returns a copy with the first tokens only, and an error (n, H) in their routed sum."""
         other = copy(self)
         if self._parallel:
-            other.states = self._parallel.output(self._shape.norm_epsilon, error)
+            other.states = self._layer_output(self._parallel, error)
         else:
             other.states = self.states[: len(error)] + self._injected(error)
         return other
@@ -166,7 +209,7 @@ class CalibrationPass:
         self._into_ffn = into
         self.rows = normed / into
         self.into_gate = channel_mean_squares(self.rows)
-        norms = {name: weight for name, weight in weights.items() if weight.ndim == 1}
+        norms = {name: w for name, w in weights.items() if w.ndim == 1 or name.startswith("ple_")}
         if shape.post_norms and not shape.routing:
             self._parallel = _Parallel(self.states, None, np.zeros_like(normed), norms)
             self._experts_left = 1
@@ -213,7 +256,7 @@ class CalibrationPass:
         total[chosen] += self._injected(y * self.gates[chosen, index, None], chosen)
         self._experts_left -= 1
         if self._parallel and not self._experts_left:
-            self.states = self._parallel.output(self._shape.norm_epsilon)
+            self.states = self._layer_output(self._parallel)
         return weights
 
     def _feed(self, weights: Weights, rows: Doubles, into: Floats, every: bool) -> Doubles:
@@ -239,6 +282,15 @@ def head_input(blueprint: Blueprint, states: Doubles) -> Doubles:
     gates = {name: source.read(checkpoint) for name, source in blueprint.output_gates.items()}
     normed = rms_norm(states, blueprint.norm.read(checkpoint), shape.norm_epsilon, shape.hidden)
     return _mixed_streams(shape, normed, gates, "output")
+
+
+def _kept_widths(shape: Shape) -> dict[int, int]:
+    """Returns how many values of a token later layers read, as `CalibrationPass._kept` has them."""
+    widths = {INPUT: shape.hidden} if shape.layer_embedding else {}
+    for layer, mixer in enumerate(shape.mixers):
+        if isinstance(mixer, Attention) and mixer.shares_kv:
+            widths[kv_source(shape, layer)] = 2 * mixer.kv_heads * mixer.head_dim
+    return widths
 
 
 def _mixed_streams(shape: Shape, normed: Doubles, weights: Weights, block: str) -> Doubles:
@@ -279,13 +331,13 @@ def _smooth_values(mixer: Attention, mixed: Doubles, smooth: Weights) -> None:
     smooth["o"] = smooth["o"] * into_o
 
 
-def _attend(shape: Shape, mixer: Attention, normed: Doubles, weights: Weights) -> Doubles:
-    """Computes causal attention over the whole text: (tokens, heads * head_dim)."""
-    n, heads, d = len(normed), mixer.heads, mixer.head_dim
-    q, k, v, gates = _projected(shape, mixer, normed, weights)
+def _attend(
+    shape: Shape, mixer: Attention, q: Doubles, kv: Doubles, sinks: Floats | None
+) -> Doubles:
+    """Computes causal attention over the whole text: (tokens, heads, head_dim)."""
+    (heads, n, d), (k, v) = q.shape, np.split(kv, 2)
     past = np.arange(n)[:, None] - np.arange(n)
     hidden = (past < 0) | ((past >= mixer.window) & (mixer.window > 0))
-    sinks = weights.get("sinks")
     mixed = np.empty((n, heads, d))
     for head in range(heads):
         source = head // (heads // mixer.kv_heads)
@@ -296,33 +348,31 @@ def _attend(shape: Shape, mixer: Attention, normed: Doubles, weights: Weights) -
         scores = np.exp(scores - loudest)
         mixed[:, head] = scores @ v[source]
         mixed[:, head] /= scores.sum(-1, keepdims=True) + np.exp(sink - loudest)
-    return (mixed * sigmoid(gates) if mixer.gated else mixed).reshape(n, -1)
+    return mixed
 
 
 def _projected(shape: Shape, mixer: Attention, normed: Doubles, weights: Weights) -> list[Doubles]:
-    """Returns q, k and v (heads, tokens, head_dim), and the gates (tokens, heads, head_dim or
-    0)."""
+    """Returns q (heads, tokens, head_dim); k and then v likewise, if the layer has them; and the
+    gates (tokens, heads, head_dim or 0)."""
     n, d, epsilon = len(normed), mixer.head_dim, shape.norm_epsilon
     rows = times(normed, weights["qkv"]) + weights.get("qkv.b", 0)
-    q, k, *values = np.split(rows, np.cumsum(mixer.projections[:-1]), axis=1)
+    q, *kv = np.split(rows, np.cumsum(mixer.projections)[:-1], axis=1)
     q, gates = np.split(q.reshape(n, mixer.heads, -1), [d], axis=2)
-    q, v = q.reshape(n, -1), values[0] if values else k
-    if shape.qk_norm != "none":
-        width = d if shape.qk_norm == "head" else None
-        q = rms_norm(q, weights["q_norm"], epsilon, width)
-        k = rms_norm(k, weights["k_norm"], epsilon, width)
-    if mixer.value_norm:
-        v = rms_norm(v, np.ones(d, np.float32), epsilon, d)
-    q, k, v = (part.reshape(n, -1, d).swapaxes(0, 1) for part in (q, k, v))
     rope = mixer.rope or shape.rope
     angles, half = np.outer(np.arange(n), rope.inverse_frequencies), len(rope.inverse_frequencies)
     cos, sin = np.cos(angles) * rope.scale, np.sin(angles) * rope.scale
 
-    def rotated(x: Doubles) -> Doubles:
-        a, b, rest = np.split(x, [half, 2 * half], axis=-1)
+    def rotated(x: Doubles, norm: str) -> Doubles:
+        if shape.qk_norm != "none":
+            x = rms_norm(x, weights[norm], epsilon, d if shape.qk_norm == "head" else None)
+        a, b, rest = np.split(x.reshape(n, -1, d).swapaxes(0, 1), [half, 2 * half], axis=-1)
         return np.concatenate([a * cos - b * sin, b * cos + a * sin, rest], axis=-1)
 
-    return [rotated(q), rotated(k), v, gates]
+    q = rotated(q.reshape(n, -1), "q_norm")
+    if not kv:
+        return [q, q[:0], gates]
+    v = rms_norm(kv[-1], np.ones(d, np.float32), epsilon, d) if mixer.value_norm else kv[-1]
+    return [q, np.vstack([rotated(kv[0], "k_norm"), v.reshape(n, -1, d).swapaxes(0, 1)]), gates]
 
 
 def _convolved(x: Doubles, taps: Floats) -> Doubles:

@@ -33,7 +33,7 @@ def loss_report(
     losses = {role: losses_of(plan, builder, role) for role in Role}
     found = [loss for each in losses.values() for loss in each]
     if (table := ngram_import(plan, precision)) and table.rounded_bits:
-        found.append(Loss(table.rounded_bits, "the n-gram table"))
+        found.append(Loss(table.rounded_bits, "the embedding table"))
     yield from loss_lines([*found, *others])
     if precision.bits is not None:
         return
@@ -63,7 +63,7 @@ def losses_of(plan: Blueprint, builder: Requantizer | Transcoder, role: Role) ->
         kind = source.kind(plan.checkpoint, prefix)
         for bits in builder.rounded_bits(role, kind):
             types.setdefault(bits, set()).add(
-                plan.checkpoint.tensors[prefix + source.name].type or kind
+                plan.checkpoint.tensors[source.full_name(prefix)].type or kind
             )
     which = role.value if len(types) == 1 else f"part of {role.value}"
     return [

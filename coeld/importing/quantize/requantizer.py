@@ -91,8 +91,10 @@ class Requantizer:
                 yield expert_weights(part, form, *carried)
 
     def weights_bytes(self) -> int:
-        routed = self._bits[self._plan.shape.dense_layers :]
-        experts = sum(expert_bytes(self._plan, bits) for row in routed for bits in row)
+        routed = range(self._plan.shape.dense_layers, self._plan.shape.layers)
+        experts = sum(
+            expert_bytes(self._plan, bits, at) for at in routed for bits in self._bits[at]
+        )
         return experts + trunk_bytes(self._plan, self._trunk_bits)
 
     def padding_bytes(self) -> int:
@@ -177,7 +179,7 @@ def trunk_weights(
 
 def _unfused(layer: dict[str, Floats], mixer: Attention) -> dict[str, Floats]:
     """Splits the fused qkv tensors into q, k and v."""
-    ends = np.cumsum(mixer.projections[:-1])
+    ends = np.cumsum(mixer.projections)[:-1]
     return {
         name.replace("qkv", part): rows
         for name, value in layer.items()

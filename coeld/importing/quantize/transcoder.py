@@ -74,12 +74,12 @@ class Transcoder:
         else:
             shape = self._plan.shape
             yield linear_blob("trunk", with_small_router(self._read(self._trunk(layer)), shape))
-        yield from lot_blobs(self._plan, layer, self._parts(self._plan.prefix(layer)))
+        yield from lot_blobs(self._plan, layer, self._parts(layer))
 
-    def _parts(self, prefix: str) -> Iterator[Weights]:
-        plan = self._plan
+    def _parts(self, layer: int) -> Iterator[Weights]:
+        plan = self._plan.of_layer(layer)
         for sources in plan.expert_sources:
-            read = self._read(self._expert(sources, prefix))
+            read = self._read(self._expert(sources, layer))
             expert = {name: _padded(name, w, plan.padding) for name, w in read.items()}
             for index in range(plan.slices):
                 part = {name: _slice(name, w, index, plan.slices) for name, w in expert.items()}
@@ -87,10 +87,9 @@ class Transcoder:
 
     def weights_bytes(self) -> int:
         plan = self._plan
-        prefixes = [plan.prefix(layer) for layer in range(plan.shape.layers)]
-        routed = prefixes[plan.shape.dense_layers :]
+        routed = range(plan.shape.dense_layers, plan.shape.layers)
         first = plan.expert_sources[0]
-        one = sum(self._bytes(self._expert(first, p, plan.padding)) for p in routed)
+        one = sum(self._bytes(self._expert(first, layer, padded=True)) for layer in routed)
         experts = one * len(plan.expert_sources)
         if self._float32:
             return experts + trunk_bytes(plan, FLOAT_BITS)
@@ -114,14 +113,14 @@ class Transcoder:
         matrices = {name: (n, k) for name, n, k in trunk_matrices(self._plan.shape, True, layer)}
         return _Group(sources, matrices, self._plan.prefix(layer), self._trunk_bits)
 
-    def _expert(self, sources: dict[str, TensorSource], prefix: str, padding: int = 0) -> _Group:
-        """Returns the tensors of an expert before it is sliced, with `padding` more neurons than
-        the source has."""
-        plan = self._plan
+    def _expert(self, sources: dict[str, TensorSource], layer: int, padded: bool = False) -> _Group:
+        """Returns the tensors of an expert before it is sliced, as wide as in the source unless
+        it is `padded`."""
+        plan = self._plan.of_layer(layer)
         hidden = plan.shape.hidden
-        width = plan.shape.part_width * plan.slices - plan.padding + padding
+        width = plan.shape.part_width * plan.slices - (0 if padded else plan.padding)
         matrices = {"gate": (width, hidden), "up": (width, hidden), "down": (hidden, width)}
-        return _Group(sources, matrices, prefix)
+        return _Group(sources, matrices, plan.prefix(layer))
 
     def _format(self, source: TensorSource, prefix: str, bits: int | None = None) -> str:
         return _format_of(source.kind(self._checkpoint, prefix), bits)
@@ -147,7 +146,7 @@ class Transcoder:
         fmt = self._format(source, prefix, bits)
         kept = fmt == source.kind(self._checkpoint, prefix)
         rows = (source.read_blocks if kept else source.read)(self._checkpoint, prefix)
-        data = self._tile(prefix + source.name, fmt, lambda a, b: rows[a:b], n, k)
+        data = self._tile(source.full_name(prefix), fmt, lambda a, b: rows[a:b], n, k)
         return Tiled(data, fmt, source.scale if kept else 1.0)
 
     def _tile(

@@ -23,6 +23,9 @@ also works on all sums of each token, and waits for the all-gather.
 
 **The head** is divided among the ranks of the last stage if the coordinator leads it.
 
+**An embedding table** is read from the coordinator's disk. A prompt waits for the rows of its first
+batch; the others are read ahead.
+
 **A drafted token** costs one more layer of the last stage, its input's projection, and a part of
 the head. Its verification is one more row, which shares no expert with the others.
 """
@@ -43,6 +46,7 @@ from coeld.sizing.facts import (
     SUM_BITS,
     ModelDemand,
 )
+from coeld.sizing.sections import Section, sections
 from coeld.swarm.deployment.balance import ExpertChoice, balanced_ns, busiest_ns
 from coeld.swarm.deployment.fleet import FAST_LINK_US, Fleet
 from coeld.wire.layout import StageBlocks, leader, ranks
@@ -79,6 +83,9 @@ SUM_VALUE_COST: Final = 1200
 encrypting, adding and the next norm."""
 HIDING_PERCENT: Final = 33
 """In prefill, a group already sends its sums during this part of its computing."""
+RANDOM_READ_BYTES: Final = 52_000
+"""Reading one page at random takes a disk as long as this many bytes in sequence: a microSD card of
+80 MB/s and class A1 promises 1,500 reads a second."""
 MISS_EXPONENTS: Final = 2, 5
 """Trained routers span this range (benchmarks/README.md). The first is assumed until measured."""
 PERMILLE: Final = 1000
@@ -99,6 +106,7 @@ class Cost(NamedTuple):
     """This covers a leader's request to the other ranks, and their replies."""
     preloading: int = 0
     """This is negative: what loading weights during all-reduces saves of the first three."""
+    table: int = 0
 
 
 class AllReduce(NamedTuple):
@@ -158,6 +166,7 @@ class CostModel:
         self.devices = fleet.devices
         self._offloading = offloading
         self._context_tokens = context_tokens
+        self._sections = sections(self.demand)
         self._attended = cache(self.demand.attended)
         full = (each for each in self.demand.caches if each.token_bytes and not each.window)
         self._full_attention = next(full, None)
@@ -167,13 +176,14 @@ class CostModel:
 
     def token(self, route: Sequence[StageBlocks], coordinator: NodeId) -> Cost:
         """Return the cost of decoding one token."""
-        calls = Cost(calls=sum(self.call_ns(stage, coordinator) for stage in route))
-        return _total([*map(self.stage, route), calls, self._head(route[-1], coordinator)])
+        calls_ns = sum(self.call_ns(stage, coordinator) for stage in route)
+        own = Cost(calls=calls_ns, table=self._table_ns(coordinator))
+        return _total([*map(self.stage, route), own, self._head(route[-1], coordinator)])
 
     def coordinating_ns(self, route: Sequence[StageBlocks], coordinator: NodeId) -> int:
         """Return the part of a token's time that depends on the coordinator."""
         calls_ns = sum(self.call_ns(stage, coordinator) for stage in route)
-        return calls_ns + sum(self._head(route[-1], coordinator))
+        return calls_ns + sum(self._head(route[-1], coordinator)) + self._table_ns(coordinator)
 
     def step_ns(self, route: Sequence[StageBlocks], coordinator: NodeId, requests: int) -> int:
         """Return the time in which each of several requests decodes one token. The engine divides
@@ -183,7 +193,7 @@ class CostModel:
         head_ns = sum(self._head(route[-1], coordinator))
         stages_ns = [sum(self.stage(stage, rows)) for stage in route]
         calls_ns = sum(self.call_ns(stage, coordinator, rows) for stage in route)
-        latency_ns = sum(stages_ns) + calls_ns + head_ns
+        latency_ns = sum(stages_ns) + calls_ns + head_ns + rows * self._table_ns(coordinator)
         if batches == 1:
             return latency_ns
         return max(latency_ns, batches * (self._busiest_device_ns(route, stages_ns) + head_ns))
@@ -196,7 +206,8 @@ class CostModel:
         step_ns += self.devices[coordinator].read_ns(2 * demand.hidden**2) + 3 * CALL_NS
         step_ns += head_ns * DRAFT_VOCABULARY_MIN // max(DRAFT_VOCABULARY_MIN, demand.vocab)
         stages = (sum(self.stage(s, rows)) + self.call_ns(s, coordinator, rows) for s in route)
-        return count * (step_ns + self.call_ns(last, coordinator)) + sum(stages) + head_ns
+        pass_ns = sum(stages) + head_ns + rows * self._table_ns(coordinator)
+        return count * (step_ns + self.call_ns(last, coordinator)) + pass_ns
 
     def prompt_ns(
         self, route: Sequence[StageBlocks], coordinator: NodeId, tokens: int, cached: int = 0
@@ -223,11 +234,17 @@ class CostModel:
         self, route: Sequence[StageBlocks], coordinator: NodeId, rows: int, context_tokens: int
     ) -> BatchTime:
         calls_ns = [self.call_ns(stage, coordinator, rows) for stage in route]
-        stages_ns = [sum(self.stage(stage, rows, context_tokens)) for stage in route]
+        stages_ns = [sum(self.stage(stage, rows, context_tokens, tail=False)) for stage in route]
         if len(route) > 1:
             stages_ns = [ns * PIPELINE_PERCENT // 100 for ns in stages_ns]
         latency_ns = sum(stages_ns) + sum(calls_ns)
-        return BatchTime(latency_ns, max(self._busiest_device_ns(route, stages_ns), *calls_ns))
+        busiest_ns = self._busiest_device_ns(route, stages_ns)
+        table_ns = rows * self._table_ns(coordinator)
+        return BatchTime(latency_ns + table_ns, max(busiest_ns, table_ns, *calls_ns))
+
+    def _table_ns(self, coordinator: NodeId) -> int:
+        table, mb_per_s = self.demand.table, self.devices[coordinator].disk_mb_per_s
+        return table.reads * RANDOM_READ_BYTES * 1000 // mb_per_s if table and mb_per_s else 0
 
     def _busiest_device_ns(self, route: Sequence[StageBlocks], stages_ns: Sequence[int]) -> int:
         """Return the most that one device computes for a batch, in all its stages."""
@@ -254,28 +271,38 @@ class CostModel:
 
     # ---- one stage -------------------------------------------------------------------------
 
-    def stage(self, stage: StageBlocks, rows: int = 1, context_tokens: int | None = None) -> Cost:
-        """Return the cost of one pass, without the call and the head."""
+    def stage(
+        self,
+        stage: StageBlocks,
+        rows: int = 1,
+        context_tokens: int | None = None,
+        tail: bool = True,
+    ) -> Cost:
+        """Return the cost of one pass, without the call and the head. Prompts skip the `tail`."""
         context = self._context_tokens if context_tokens is None else context_tokens
-        key = len(stage[0].layers), rows, context, *((block.device, block.size) for block in stage)
+        passed = self._sections if tail else self._sections[:1]
+        counts = tuple(section.common_layers(stage[0].layers) for section in passed)
+        key = counts, rows, context, *((block.device, block.size) for block in stage)
         if key not in self._stage_costs:
-            self._stage_costs[key] = self._stage(stage, rows, context)
+            self._stage_costs[key] = self._stage(stage, counts, rows, context)
         return self._stage_costs[key]
 
-    def _stage(self, stage: StageBlocks, rows: int, context_tokens: int) -> Cost:
-        """Price one layer, and multiply by the stage's layers.
+    def _stage(self, stage: StageBlocks, counts: Sequence[int], rows: int, context: int) -> Cost:
+        """Price one layer of each section, and multiply by the `counts` of such layers.
 
         `lots` counts the lots of each rank, and `fractions` has each rank's part of all. Every list
         of the methods below has one item per rank, in the order of `lots`.
         """
-        layers = len(stage[0].layers)
+        layers = sum(counts)
         lots = Counter[NodeId]()
         for block in stage:
             lots[block.device] += block.size
         fractions = [count / lots.total() for count in lots.values()]
         trunk_ns = layers * self._trunk_ns(lots, rows)
-        attention_ns = layers * self._attention_ns(lots, fractions, rows, context_tokens)
-        experts_ns = layers * self._experts_ns(lots, fractions, rows)
+        attention_ns = experts_ns = 0
+        for section, count in zip(self._sections, counts, strict=False):
+            attention_ns += count * self._attention_ns(section, lots, fractions, rows, context)
+            experts_ns += count * self._experts_ns(section, lots, fractions, rows)
         computing = Cost(trunk_ns, attention_ns, experts_ns)
         if len(lots) == 1:
             return computing
@@ -308,13 +335,17 @@ class CostModel:
         return max(self._compute_ns(nodes, size, work)) + fixed_ns
 
     def _attention_ns(
-        self, nodes: Collection[NodeId], fractions: Sequence[float], rows: int, context_tokens: int
+        self,
+        section: Section,
+        nodes: Collection[NodeId],
+        fractions: Sequence[float],
+        rows: int,
+        context_tokens: int,
     ) -> int:
         """The ranks divide attention into shards: some heads, with their weights and KV cache."""
-        demand = self.demand
-        weights = demand.attention_weights or demand.attention_bytes
-        projections_ns = self._compute_ns(nodes, demand.attention_bytes, rows * weights)
-        cache_bytes, scores = (total // demand.layers for total in self._attended(context_tokens))
+        demand, layers, weights = self.demand, section.layers, section.attention_weights
+        projections_ns = self._compute_ns(nodes, section.attention_bytes, rows * weights)
+        cache_bytes, scores = (n // len(layers) for n in self._attended(context_tokens, layers))
         work = rows * scores * SCORE_PERCENT[demand.kv_bits] // 100
         reading_ns = self._compute_ns(nodes, cache_bytes, 0)
         caches_ns = map(add, reading_ns, self._compute_ns(nodes, 0, work))
@@ -329,7 +360,9 @@ class CostModel:
             return divided_ns(pieces, map(add, projections_ns, caches_ns))
         return divided_ns(demand.shards, projections_ns) + divided_ns(pieces, caches_ns)
 
-    def _experts_ns(self, lots: Mapping[NodeId, int], fractions: Sequence[float], rows: int) -> int:
+    def _experts_ns(
+        self, section: Section, lots: Mapping[NodeId, int], fractions: Sequence[float], rows: int
+    ) -> int:
         """The ranks divide the chosen experts into pieces, each one stripe of one slice."""
         demand = self.demand
         per_row = demand.used // demand.slices
@@ -337,8 +370,8 @@ class CostModel:
         choice = ExpertChoice(
             pieces=demand.slices * demand.stripes, among=demand.routed, chosen=chosen
         )
-        piece_bytes = demand.expert_bytes // demand.stripes
-        piece_weights = (demand.expert_weights or demand.expert_bytes) / demand.stripes
+        piece_bytes = section.expert_bytes // demand.stripes
+        piece_weights = section.expert_weights / demand.stripes
 
         compute_ns = self._compute_ns(lots, piece_bytes, piece_weights * rows * per_row / chosen)
         disk_ns = [piece_bytes * 1000 // max(1, self.devices[node].disk_mb_per_s) for node in lots]

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import layer_set
 from coeld.swarm.deployment.fleet import Fleet
-from coeld.swarm.deployment.partition import apportion, cut, layer_offsets, lot_offsets
+from coeld.swarm.deployment.partition import apportion, cut, cut_layers, layer_offsets, lot_offsets
 from coeld.wire.layout import Block, shares
 
 Group = tuple[NodeId, ...]
@@ -49,11 +49,16 @@ class LayoutBuilder:
 
     def by_speed(self, structure: Structure, power: int = 1) -> Outline | None:
         """Divide the layers by speed. With a `power` above 1, fast devices get more than their
-        share."""
+        share. A tail goes to the fastest stage with room, and does not count: prompts skip it."""
+        demand, offsets = self.demand, layer_offsets(self.demand)
+        if demand.tail:
+            structure = tuple(sorted(structure, key=self._fitness_for_tail))
         weights = [{n: float(self.fleet.devices[n].work) ** power for n in g} for g in structure]
-        offsets = layer_offsets(self.demand)
-        wanted = self._wanted(offsets[-1], structure, [sum(w.values()) for w in weights])
-        borders = cut(offsets, wanted, [self._capacity(group) for group in structure])
+        size = offsets[demand.tail.start if demand.tail else -1]
+        wanted = self._wanted(size, structure, [sum(w.values()) for w in weights])
+        borders = cut_layers(
+            demand, range(demand.layers), wanted, [*map(self._capacity, structure)]
+        )
         if borders is None:
             return None
         return tuple(
@@ -70,6 +75,8 @@ class LayoutBuilder:
             first = blocks[-1].stop if blocks else 0
             used = [n - offsets[first] for n in offsets[first:]]
             count = sum(size <= self.limits[node] for size in used) - 1
+            if first + count < self.demand.layers:
+                count = min(count, self.demand.last_border - first)
             left[node] = self.limits[node] - used[count]
             if count:
                 blocks.append(Block(node, first, first + count, 0, count * self.demand.experts))
@@ -130,6 +137,8 @@ class LayoutBuilder:
     ) -> list[Block]:
         """Return the blocks of one stage, or none if it does not fit."""
         first, stop = layers.start, layers.stop
+        if first > self.demand.last_border:
+            return []
         if len(nodes) == 1:
             offsets = layer_offsets(self.demand)
             whole = Block(nodes[0], first, stop, 0, len(layers) * self.demand.experts)
@@ -152,6 +161,11 @@ class LayoutBuilder:
         if self.overflow is Overflow.OFFLOAD:
             return 1 + sum(self.fleet.devices[node].disk_mb_per_s for node in group)
         return 1 + sum(self._memory[node] for node in group)
+
+    def _fitness_for_tail(self, group: Group) -> tuple[bool, int]:
+        offsets = layer_offsets(self.demand)
+        has_room = self._capacity(group) >= offsets[-1] - offsets[self.demand.last_border]
+        return has_room, sum(self.fleet.devices[node].work for node in group)
 
     def _capacity(self, group: Group) -> int:
         if len(group) == 1:

@@ -60,3 +60,14 @@ def lot_offsets(demand: ModelDemand, layers: range) -> Offsets:
         return range(0, len(layers) * demand.experts * demand.lot_bytes + 1, demand.lot_bytes)
     lots = (Lot(layer, expert) for expert in range(demand.experts) for layer in layers)
     return [*accumulate(map(demand.size, lots), initial=0)]
+
+
+def cut_layers(
+    demand: ModelDemand, layers: range, wanted: Sequence[float], caps: Sequence[int]
+) -> list[int] | None:
+    """Cut these layers into stages as `cut` does, and return the layers at the borders. A tail
+    stays with the layers whose caches it reads."""
+    allowed = [*range(layers.start, min(layers.stop, demand.last_border + 1)), layers.stop]
+    offsets = layer_offsets(demand)
+    borders = cut([offsets[layer] for layer in allowed], wanted, caps)
+    return borders and [allowed[at] for at in borders]

@@ -6,6 +6,7 @@ the loss of one other, but its store holds all its standby.
 """
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from typing import Final
 
@@ -14,7 +15,7 @@ from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotSet
 from coeld.sizing.shares import GROUP_MAX, SHARDS_MAX
 from coeld.swarm.deployment.fleet import Fleet
-from coeld.swarm.deployment.partition import apportion, cut, layer_offsets, lot_offsets
+from coeld.swarm.deployment.partition import apportion, cut, cut_layers, layer_offsets, lot_offsets
 from coeld.wire.layout import Block, Layout, Standing, shares
 
 STAGES_MAX: Final = 3
@@ -109,14 +110,14 @@ def _divided(
     for chosen in map(sorted, attempts):
         caps = [spare[node] for node in chosen]
         works = [fleet.devices[node].work for node in chosen]
-        borders = cut(offsets, apportion(offsets[-1] - offsets[0], works, caps), caps) or []
+        wanted = apportion(offsets[-1] - offsets[0], works, caps)
+        divide = partial(cut_layers, demand, block.layers) if whole else partial(cut, offsets)
+        borders = divide(wanted, caps) or []
         parts = [
             (node, a, b) for node, (a, b) in zip(chosen, pairwise(borders), strict=False) if a < b
         ]
         if parts and whole:
-            return tuple(
-                Block(n, first + a, first + b, 0, (b - a) * demand.experts) for n, a, b in parts
-            )
+            return tuple(Block(n, a, b, 0, (b - a) * demand.experts) for n, a, b in parts)
         if parts:
             return tuple(Block(n, first, stop, begin + a, begin + b) for n, a, b in parts)
     return ()

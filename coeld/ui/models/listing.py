@@ -172,7 +172,7 @@ def _layers(store: Store, name: str) -> str:
     shape, table = manifest.shape, manifest.ngram_table
     experts = "" if shape.top_k == shape.experts else f" of {shape.routed} experts"
     on_disk = (
-        f" and an n-gram table of {size_text(table.bytes)} that stays on disk" if table else ""
+        f" and an embedding table of {size_text(table.bytes)} that stays on disk" if table else ""
     )
     return f"{shape.layers} layers{experts}{on_disk}"
 

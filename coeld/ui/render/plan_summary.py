@@ -126,7 +126,7 @@ def _disk(plan: Forecast) -> list[str]:
     if (table := plan.demand.table) is None:
         return []
     line = (
-        f"Disk: {plan.installed_bytes / 1e9:.1f} GB to install it, with an n-gram table of "
+        f"Disk: {plan.installed_bytes / 1e9:.1f} GB to install it, with an embedding table of "
         f"{table.disk_bytes / 1e9:.1f} GB that stays there"
     )
     if plan.layout and len(plan.machines) > 1:

@@ -213,10 +213,6 @@ def _show_speed(console: Console, plan: Forecast) -> None:
         table.add_row(part.what, f"{part.us / 1000:.1f}", how)
     table.add_row("total", f"{plan.token_us / 1000:.1f}", f"{plan.tokens_per_s:.1f} tok/s")
     console.print(table)
-    if ngrams := plan.demand.table:
-        console.print(
-            f"Not included: a token reads {ngrams.reads} pages of the n-gram table from disk."
-        )
     for number, source in enumerate(sources, 1):
         console.print(f"({number}) {source}")
 

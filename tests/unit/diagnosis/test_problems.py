@@ -82,7 +82,7 @@ def holding(offer: Offer, parts: int, full: bool = False) -> Offer:
 
 def test_parts_of_the_table_that_no_device_has_are_named_with_who_had_them() -> None:
     present, gone = [holding(ONE, 0b0001), holding(TWO, 0b0011)], holding(THREE, 0b1111)
-    assert "128 MB of the n-gram table of small. Bring back pi-c," in lost_table(
+    assert "128 MB of the embedding table of small. Bring back pi-c," in lost_table(
         DEMAND, present, [gone]
     )
     assert "Start a device that has it" in lost_table(DEMAND, present, [])
@@ -94,7 +94,7 @@ def test_parts_of_the_table_that_no_device_has_are_named_with_who_had_them() -> 
 def test_a_single_copy_of_the_table_is_a_problem_once_no_disk_has_room_for_another() -> None:
     whole, full = holding(ONE, 0b1111), holding(TWO, 0b0011, full=True)
     found = table_at_risk(DEMAND, [whole, full, holding(THREE, 0b0100, full=True)])
-    assert found.startswith("64 MB of the n-gram table is on one device only")
+    assert found.startswith("64 MB of the embedding table is on one device only")
     assert found.endswith("on pi-b, pi-c")
     assert not table_at_risk(DEMAND, [whole, full, holding(THREE, 0b0100)])
     assert not table_at_risk(DEMAND, [whole, full, holding(THREE, 0b1100, full=True)])

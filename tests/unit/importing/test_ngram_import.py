@@ -155,7 +155,9 @@ def test_the_manifest_names_the_table_and_refuses_one_that_contradicts_it(tmp_pa
     assert not {ref.sha256 for ref in table.parts} & {ref.sha256 for ref in manifest.trunk_blobs()}
 
     assert footprint(manifest)[-1].bytes == table.bytes
-    assert f"an n-gram table of {size_text(table.bytes)}" in listing._layers(store, manifest.name)
+    assert f"an embedding table of {size_text(table.bytes)}" in listing._layers(
+        store, manifest.name
+    )
 
     def changed(**fields: object) -> str:
         value = json.loads(manifest.to_json())
@@ -180,5 +182,5 @@ def test_calibration_gets_the_same_embeddings_from_the_source_and_from_the_store
     source, tokens = folder_table(tmp_path), [5, 9, 7, 200_000, 5, 9]
     found = ngram_import.stored_embeddings(table := import_table(store, source, 32), store, tokens)
     assert np.array_equal(found, VALUES[row_ids(table, [], tokens)].reshape(len(tokens), -1))
-    unread = ngram_import.NgramImport(source, NGRAMS, VOCAB, Precision())
+    unread = ngram_import.hashed_import(source, NGRAMS, VOCAB, Precision())
     assert np.array_equal(unread.embeddings(tokens), found)

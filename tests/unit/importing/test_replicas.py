@@ -67,7 +67,7 @@ def manifest_from_headers(file: Checkpoint, bits: int | None = None) -> Manifest
     for layer in range(plan.shape.layers):
         prefix = plan.prefix(layer)
         kinds = frozenset(
-            (name.removeprefix(prefix), getattr(tensor, "type", ""))  # arrays in memory have none
+            (name.removeprefix(prefix), tensor.shape, getattr(tensor, "type", ""))  # not in arrays
             for name, tensor in file.tensors.items()
             if name.startswith(prefix)
         )
@@ -131,6 +131,7 @@ def assert_alike(planned: ModelDemand, stored: ModelDemand, timed: bool = True) 
         assert getattr(planned, name) == pytest.approx(getattr(stored, name), rel=0.01), name
     assert sorted(planned.caches) == sorted(stored.caches)
     assert (planned.table, planned.state_bytes) == (stored.table, stored.state_bytes)
+    assert planned.tail == stored.tail
     assert planned.trunk_bytes == pytest.approx(stored.trunk_bytes, rel=0.01, abs=5e6)
     if not timed:
         return

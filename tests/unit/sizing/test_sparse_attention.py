@@ -4,8 +4,9 @@ from msgspec.structs import replace
 
 from coeld.engine.model.kv_cache.page_format import kv_bytes
 from coeld.sizing.context import PAGE_TOKENS
+from coeld.store.caches import layer_cache
 from coeld.store.qwen4 import Indexer
-from coeld.store.shape import Attention, layer_cache
+from coeld.store.shape import Attention
 
 MIXER = Attention(16, 2, 256, 0, gated=True, indexer=Indexer(4, 128, 2048))
 SPARSE, DENSE = (layer_cache(each, 2, 2) for each in (MIXER, replace(MIXER, indexer=None)))

@@ -190,3 +190,13 @@ def test_a_dense_model_with_post_norms_keeps_its_hash_and_logits(tmp_path: Path)
     model.hold_everything()
     logits = [-2.9131, -6.0101, -1.9206, 4.4248]
     assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
+
+
+def test_a_model_with_a_tail_keeps_its_hash_and_logits(tmp_path: Path) -> None:
+    store = Store(shutil.copytree(SAMPLE.with_name("format-9"), tmp_path / "store"))
+    manifest = store.manifest("edge")
+    assert (manifest.hash[:16], manifest.format) == ("4837bb85b5f7112e", 9)
+    model = OpenModel(manifest, store)
+    model.hold_everything()
+    logits = [-0.594, -0.6482, 0.3324, 0.2329]
+    assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)

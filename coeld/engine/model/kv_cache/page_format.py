@@ -7,6 +7,7 @@ region. The others follow, in case that rank takes them over. Sets of OS pages a
 
 What the convolution of an n-gram table needs of each token (native/operators/ngrams.c) counts as
 the keys and values of one more layer, with one shard that every rank of that stage has.
+The layers of a tail (coeld.store.tail) have no place in a page.
 """
 
 import mmap
@@ -22,8 +23,9 @@ from numpy.typing import NDArray
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.sizing.lot_sets import LotSet
 from coeld.sizing.shares import carriers, shard_carriers
+from coeld.store.caches import state_bytes
 from coeld.store.manifest import Manifest
-from coeld.store.shape import Attention, Mixer, state_bytes
+from coeld.store.shape import Attention, Mixer
 
 OS_PAGE: Final = mmap.PAGESIZE
 CACHED_ORDERS_MAX: Final = 64
@@ -38,27 +40,29 @@ class PageFormat:
     """Locates the regions of a page, as byte offsets: PageFormat in layers.h."""
 
     def __init__(self, manifest: Manifest, bits: int) -> None:
-        shape, mixers = manifest.shape, [layer.mixer for layer in manifest.layers]
+        shape, caches = manifest.shape, manifest.caches[: manifest.shape.tail_start]
+        mixers = [layer.mixer for layer in manifest.layers[: len(caches)]]
+        shards = [each.shards for each in caches]
         self.ngram_bytes = PAGE_TOKENS * manifest.ngram_token_bytes
-        rows = shape.layers + bool(self.ngram_bytes)
+        rows = len(caches) + bool(self.ngram_bytes)
         self.bits, self.slots = bits, (rows, manifest.shards + 1)
-        self.window = max(cache.window for cache in manifest.caches)
-        stateful = [bool(each.state_bytes or each.window) for each in manifest.caches]
+        self.window = max(cache.window for cache in caches)
+        stateful = [bool(each.state_bytes or each.window) for each in caches]
         self.stateful = np.array([*stateful, False][:rows])
         """Marks the layers that keep a state. The state of a sliding window is its keys and
         values."""
-        layers = zip(mixers, manifest.layer_shards, strict=True)
+        layers = zip(mixers, shards, strict=True)
         sizes = np.array([kv_bytes(each, bits, n) + state_bytes(each) for each, n in layers])
-        counts = np.array([*manifest.layer_shards, 1][:rows])[:, None]
+        counts = np.array([*shards, 1][:rows])[:, None]
         sizes = np.append(sizes, self.ngram_bytes)[:rows]
         self.shards: Shards = np.arange(manifest.shards) < counts
         self.shard_bytes = self.shards * (sizes[:, None] // counts)
         self.carriers = np.zeros(self.shards.shape, np.int64)
-        for layer, count in enumerate(manifest.layer_shards):
+        for layer, count in enumerate(shards):
             self.carriers[layer, :count] = carriers(layer, shape.experts, count)
         self._carrying = [
             (layer * manifest.shards + shard, layer * shape.experts + lot)
-            for layer, c in enumerate(manifest.caches)
+            for layer, c in enumerate(caches)
             for shard, lots in enumerate(shard_carriers(layer, shape.experts, c.shards, c.carriers))
             for lot in lots
         ]
@@ -70,7 +74,7 @@ class PageFormat:
         self.blocks = whole_pages(4 * prod(self.slots))
         self.states = self.blocks + whole_pages(int(sizes[~self.stateful].sum()))
         self.saved = self.states + whole_pages(int(sizes[self.stateful].sum()))
-        self.bytes = self.saved + whole_pages(shape.layers * self.saved_bytes)
+        self.bytes = self.saved + whole_pages(len(caches) * self.saved_bytes)
         self.state_mask = page_mask(self.states, self.saved - self.states)
         self.saved_mask = page_mask(self.saved, self.bytes - self.saved)
         self.for_kernels: tuple[int, ...] = bits, self.blocks, self.saved, self.saved_bytes

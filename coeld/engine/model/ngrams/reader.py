@@ -7,6 +7,7 @@ import logging
 import mmap
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from itertools import pairwise
 from typing import Final
 
 import numpy as np
@@ -46,12 +47,13 @@ class TableReader:
         rows, found = np.empty((len(ids), size), np.uint8), np.zeros(len(ids), np.bool_)
         pages, places = np.divmod(ids, table.page_rows)
         order = np.argsort(ids)  # neighbours then share a file
-        for first in range(0, len(ids), DEPTH):
-            chosen = order[first : first + DEPTH]
+        page_starts = np.flatnonzero(np.diff(pages[order], prepend=-1))
+        for first, stop in pairwise([*page_starts[::DEPTH], len(ids)]):
+            chosen = order[first:stop]
             try:
                 slots = self._read_pages(numbers := pages[chosen].tolist())
             except OSError as exc:
-                log.warning("cannot read the n-gram table in %s: %s", self._store.root, exc)
+                log.warning("cannot read the embedding table in %s: %s", self._store.root, exc)
                 self._allocate()
                 break
             found[chosen] = [number in slots for number in numbers]

@@ -75,7 +75,8 @@ class PartMaps:
 
     def of(self, lot: Lot) -> list[PartMap]:
         """Return the map of each stripe of a lot."""
-        shape, ref = self._manifest.shape, self._manifest.experts[lot.layer][lot.expert]
+        shape = self._manifest.shape.of_layer(lot.layer)
+        ref = self._manifest.experts[lot.layer][lot.expert]
         biased = biased_stripe(lot.expert, shape.experts, shape.stripes)
         key = id(ref.tensors), ref.bytes, biased
         if key not in self._known:

@@ -51,7 +51,7 @@ class Probe(NamedTuple):
 
 def workloads(manifest: Manifest) -> dict[Kind, GpuWorkload]:
     """Return the model's workloads, counting each weight as a byte or half a byte."""
-    shape, expert = manifest.shape, manifest.experts[-1][0]
+    shape, expert = manifest.shape.of_layer(manifest.shape.layers - 1), manifest.experts[-1][0]
     bits = matrix_form(expert, *expert_matrices(shape, expert.tiled)[0]).bits
     size = 3 * shape.expert_width * shape.hidden * (4 if bits == 4 else 8) // 8
     if shape.routing is None:
@@ -151,7 +151,7 @@ class GpuCalibration:
     def _experts(self, manifest: Manifest, small: bool) -> Probe:
         """Probe whole experts, all chosen by every row. `small` is for a GPU that would take too
         long."""
-        stored, ref = manifest.shape, manifest.experts[-1][0]
+        stored, ref = manifest.shape.of_layer(manifest.shape.layers - 1), manifest.experts[-1][0]
         count, weights = (2, 0) if small else (EXPERTS, EXPERT_WEIGHTS_MAX)
         widest = max(1, weights // (3 * stored.hidden * SUPER_BLOCK)) * SUPER_BLOCK
         width = min(stored.expert_width * stored.slices, widest)

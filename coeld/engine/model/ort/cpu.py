@@ -89,10 +89,11 @@ def runs_as_stored(shape: Shape, expert: BlobRef) -> bool:
 def memory_factor(manifest: Manifest) -> float:
     """Estimate the memory of a model's sessions, over the stored size of its experts."""
     shape, stored, held = manifest.shape, 0, 0
-    for ref in (layer[0] for layer in manifest.experts if not layer[0].empty):
+    for layer in range(shape.dense_layers, shape.layers):
+        ref = manifest.experts[layer][0]
         stored += tensor_bytes(ref)
         held += shape.stripes * SESSION_BYTES
-        for name, n, k in expert_matrices(shape, ref.tiled):
+        for name, n, k in expert_matrices(shape.of_layer(layer), ref.tiled):
             bits, block = matrix_form(ref, name, n, k)
             if fmt := ref.tensors[f"{name}.w"].format:
                 bits, block = tiled_form(format_address(fmt, 1.0))

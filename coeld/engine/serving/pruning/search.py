@@ -63,7 +63,7 @@ def has_routed_experts(shape: Shape) -> bool:
 
 def can_measure_attention(shape: Shape, context_tokens: int) -> bool:
     """Only layers that attend to the whole context are pruned."""
-    mixers = map(shape.mixer, range(shape.layers - 1))
+    mixers = map(shape.mixer, range(shape.tail_start - 1))
     is_full = (isinstance(m, Attention) and not (m.window or m.indexer) for m in mixers)
     return context_tokens >= LONG_CONTEXT_TOKENS and any(is_full)
 

@@ -45,10 +45,10 @@ def shipped_schedules(manifest: Manifest) -> Schedules:
 def weight_bits(manifest: Manifest) -> dict[str, list[int]]:
     """Return the bit widths that occur in each part of a model."""
     shape, layers = manifest.shape, enumerate(manifest.trunk)
-    experts = (ref for ref in manifest.kinds_of_experts() if not ref.empty)
+    experts = ((own, ref) for own, ref in manifest.shaped_experts() if not ref.empty)
     parts: dict[str, list[tuple[BlobRef, Matrices]]] = {
         "trunk": [(ref, trunk_matrices(shape, ref.tiled, layer)) for layer, ref in layers],
-        "experts": [(ref, expert_matrices(shape, ref.tiled)) for ref in experts],
+        "experts": [(ref, expert_matrices(own, ref.tiled)) for own, ref in experts],
         "head": [(manifest.head, (("head", shape.vocab, shape.hidden),))],
     }
     return {

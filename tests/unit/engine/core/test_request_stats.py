@@ -5,6 +5,7 @@ from msgspec import structs
 
 from coeld.engine.core.request_stats import PrefillPace, RequestStats
 from coeld.engine.model.batch import RowCount, Segment, Usage
+from coeld.sizing.sections import prefill_work
 from coeld.store.store import Store
 
 CHUNK, TOTAL = 128, 8192
@@ -16,9 +17,9 @@ def test_the_estimate_follows_a_change_of_load(tiny_store: Store, slowdown: int)
     pace, now_s = PrefillPace(0, 0.0), 0.0
     for position in range(CHUNK, TOTAL // 2 + 1, CHUNK):
         unit_s = 1e-9 * (slowdown if position > TOTAL // 4 else 1)
-        now_s += unit_s * demand.prefill_work(position - CHUNK, position)
+        now_s += unit_s * prefill_work(demand, position - CHUNK, position)
         estimate_s = pace.remaining_s(demand, position, TOTAL, now_s)
-    assert estimate_s == pytest.approx(unit_s * demand.prefill_work(position, TOTAL), rel=0.05)
+    assert estimate_s == pytest.approx(unit_s * prefill_work(demand, position, TOTAL), rel=0.05)
 
 
 def test_the_exact_request_is_the_baseline(tiny_store: Store) -> None:

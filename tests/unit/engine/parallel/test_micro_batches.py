@@ -8,7 +8,7 @@ import pytest
 
 from coeld.engine.core.request import Scoring
 from coeld.engine.model.batch import Batch, ImageSpan, Segment
-from coeld.engine.parallel import rank
+from coeld.engine.parallel import pass_inputs
 from coeld.engine.parallel.micro_batches import can_split, halves
 from coeld.engine.parallel.transport import client, frames
 from coeld.engine.parallel.transport.sockets import arrives
@@ -38,7 +38,9 @@ PROMPT = random_tokens(Random(0), 301)
 def splits(monkeypatch) -> list:
     """Lists the segments that any rank has split."""
     found = []
-    monkeypatch.setattr(rank, "halves", lambda segment: found.append(segment) or halves(segment))
+    monkeypatch.setattr(
+        pass_inputs, "halves", lambda segment: found.append(segment) or halves(segment)
+    )
     return found
 
 

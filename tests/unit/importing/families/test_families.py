@@ -54,6 +54,7 @@ def test_the_logits_are_those_of_transformers(name: str, spelling: Any) -> None:
 
 def test_every_family_is_tested() -> None:
     untested = {"granitemoeshared", "granitemoehybrid", "qwen4_exp", *HYBRIDS}  # tested elsewhere
+    untested.remove("gemma4_edge")  # a checkpoint of the family gemma4
     assert {family.name for family in FAMILIES} == {*NAMES, "idefics3"} | untested
 
 

@@ -48,6 +48,8 @@ def test_weird_values_give_a_model_error_or_a_model(name, spelling) -> None:
     [
         ("gemma4", "hidden_size_per_layer_input", 256),
         ("gemma4", "num_kv_shared_layers", 1),
+        ("gemma4_edge", "num_kv_shared_layers", 6),
+        ("gemma4_edge", "pad_token_id", 5),
         ("gemma3", "attn_logit_softcapping", 50.0),
         ("gemma3", "use_bidirectional_attention", True),
         ("gemma4", "use_bidirectional_attention", "all"),

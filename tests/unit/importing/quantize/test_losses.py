@@ -113,7 +113,7 @@ def test_a_source_in_floats_is_rounded_without_a_warning(add, tmp_path: Path, ki
         (
             tiny_hybrids.write_hybrid,
             "qwen4_moe",
-            {"the n-gram table", "matrices of the draft head"},
+            {"the embedding table", "matrices of the draft head"},
         ),
         (lambda path, _: write_encoder(path), "", {"its matrices"}),
     ],

@@ -115,14 +115,14 @@ static void visit_projections(Walk *walk, const Attention *job)
 {
     const AttentionShape *shape = job->shape;
     const int64_t q = shape->heads * query_stride(shape), kv = shape->kv_heads * shape->dim;
-    const int64_t kv_matrices = 2 - shape->keys_as_values;
+    const int64_t others = kv_matrices(shape);
     MatrixRows list[3 * SHARDS_MAX];
     int64_t count = 0;
     for (int64_t i = 0; i < job->count; i++) {
         const Matrix *first = job->shards[job->which[i]].first;
         const int fused = first->format == NULL;
-        list[count++] = (MatrixRows){first[0], 0, fused ? q + kv_matrices * kv : q, walk->hidden};
-        for (int64_t j = 1; !fused && j <= kv_matrices; j++)
+        list[count++] = (MatrixRows){first[0], 0, fused ? q + others * kv : q, walk->hidden};
+        for (int64_t j = 1; !fused && j <= others; j++)
             list[count++] = (MatrixRows){first[j], 0, kv, walk->hidden};
     }
     visit_joined(walk, list, count);

@@ -9,7 +9,7 @@ typedef struct {
     int64_t row, rows;
 } Projection;
 
-static int64_t kv_outputs(const AttentionShape *shape) { return (2 - shape->keys_as_values) * shape->kv_heads * shape->dim; }
+static int64_t kv_outputs(const AttentionShape *shape) { return kv_matrices(shape) * shape->kv_heads * shape->dim; }
 
 /* The matrix and row that give one of a shard's outputs, counted through q, k and v. */
 static Projection projection(const AttentionShape *shape, const Part *shard, int64_t output)
@@ -131,11 +131,13 @@ static void store_some(void *data, size_t task)
         int64_t at;
         const Segment *segment = segment_of(job, i % job->rows, &at);
         float *q = job->qkv + i * job->width, *k = q + (job->q_width << shape->gated), raw_keys[kv_width];
-        float *v = shape->keys_as_values ? memcpy(raw_keys, k, sizeof raw_keys) : k + kv_width;
         float angles[2 * shape->rope_half];
         rope_angles(job, segment, at, angles);
         if (needs_query(job, i / job->rows, query_rows(job, i / job->rows), i % job->rows))
             prepare_queries(job, i / job->rows, q, angles);
+        if (shape->kv_distance)
+            continue;
+        float *v = shape->keys_as_values ? memcpy(raw_keys, k, sizeof raw_keys) : k + kv_width;
         apply_rope(job, k, shape->kv_heads, dim, shape->k_norm, angles);
         for (int64_t head = 0; head < shape->kv_heads; head++) {
             char *block = block_of(job, &segment->pages[at / PAGE_TOKENS], i / job->rows, head);
@@ -165,7 +167,7 @@ static int project(Attention *job)
     job->team->share(job->team, store_some, row_groups(all), job);
     if (job->shape->indexer.budget > 0)
         coeld_store_index(job);
-    for (int64_t i = 0; i < job->count * job->segment_count; i++)
+    for (int64_t i = 0; !job->shape->kv_distance && i < job->count * job->segment_count; i++)
         mark_filled(&job->shape->place, &job->segments[i / job->count], job->which[i % job->count]);
     return 1;
 }

@@ -88,6 +88,8 @@ static inline int has_all_queries(const Attention *job)
 /* From one projected query to the next. */
 static inline int64_t query_stride(const AttentionShape *shape) { return shape->dim << shape->gated; }
 
+static inline int64_t kv_matrices(const AttentionShape *shape) { return shape->kv_distance ? 0 : 2 - shape->keys_as_values; }
+
 static inline int64_t group_size(const Attention *job) { return job->shape->heads / job->shape->kv_heads; }
 
 static inline int32_t within_partition(int64_t token) { return (int32_t)(token < 0 ? 0 : fewer(token, PARTITION)); }
@@ -97,7 +99,8 @@ static inline char *block_of(const Attention *job, const Page *page, int64_t sha
 {
     const AttentionShape *shape = job->shape;
     const int64_t region = shape->window > 0 ? job->pass->page.states : job->pass->page.blocks;
-    return shard_in(&shape->place, page, region, job->which[shard]) + head * block_bytes(job->pass->page.bits, shape->dim);
+    const Place source = {shape->place.layer - shape->kv_distance, .slots = shape->place.slots};
+    return shard_in(&source, page, region, job->which[shard]) + head * block_bytes(job->pass->page.bits, shape->dim);
 }
 
 /* The segment that a row of the batch belongs to. `at` receives the row's position in its sequence. */

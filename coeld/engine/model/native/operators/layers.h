@@ -109,7 +109,8 @@ typedef struct {
     const uint8_t *limits; /* (pruned_layers, rows): see Stream */
     const RowPlan *plans;  /* (pruned_layers, rows); either may be NULL */
     int64_t pruned_layers; /* the model's first so many layers have limits and plans */
-    const float *ngrams;   /* (rows, width) of the n-gram table, if the pass has its layer */
+    const float *ngrams;   /* (rows, width) of the embedding table, if a layer of the pass reads it */
+    const float *embedded; /* (rows, hidden): the first layer's input, for per-layer embeddings */
     const int64_t *outputs; /* the rows that go further than the last layer's mixer, ascending */
     int64_t output_count;
     float *gates;           /* (rows, experts), only for the operator Experts */
@@ -236,6 +237,7 @@ typedef struct {
     const float *sinks;           /* for all heads: logits of a key without a value; NULL: none */
     const float *balance;         /* (all KV heads, dim): see coeld/engine/model/balance.py */
     Indexer indexer;
+    int64_t kv_distance; /* it has only queries, and reads the cache of the layer so far before it; 0: its own */
 } AttentionShape;
 
 /* Writes the segments' keys and values to their pages, and adds what each shard attends to. */
@@ -296,6 +298,17 @@ typedef struct {
 /* Routed experts on the stream's x, and beside them the shared expert, each with norms of its own. */
 int coeld_parallel_experts(const Team *team, const ExpertShape *shape, const Part *experts, const Router *router,
                            const ParallelNorms *norms, const Stream *stream);
+
+/* One layer's part of per-layer embeddings: see layer_embedding.c. */
+typedef struct {
+    int64_t width, first, stride; /* of its values in a row of the pass's `ngrams` */
+    const Matrix *in, *gate, *out;
+    const float *norm, *post_norm;
+    Activation activation;
+    float epsilon, scale; /* `scale`: of the layer's output */
+} LayerEmbedding;
+
+int coeld_add_layer_embedding(const Team *team, const LayerEmbedding *layer, const Stream *stream);
 
 /* x = cap * tanh(x / cap) */
 void coeld_cap(const Team *team, float *x, int64_t n, float cap);

@@ -1,6 +1,7 @@
 /* Runs graphs: chains of operators, each of which reads the rows that the one before it has written.
  *
  *   Attention, DeltaNet, ShortConv, FeedForward   (n, H) -> (n, H)      each adds its result to its input
+ *   LayerEmbedding                                (n, H) -> (n, H)      likewise
  *   Linear                                        (n, K) -> (n, columns)
  *   Head                                          (n, H) -> (n, the pass's logits)
  *   Experts                                       (n, H) -> (n, H)      the sum by the pass's gates
@@ -54,6 +55,7 @@ typedef struct Node {
         AttentionShape attention;
         Recurrent recurrent;
         const NgramLayer *ngrams;
+        LayerEmbedding embedding;
         struct {
             const Matrix *matrix;
             float cap;
@@ -188,6 +190,11 @@ static int ngrams(const Node *self, const Team *team, Stream *stream)
     return coeld_add_ngrams(team, self->ngrams, self->epsilon, stream);
 }
 
+static int layer_embedding(const Node *self, const Team *team, Stream *stream)
+{
+    return coeld_add_layer_embedding(team, &self->embedding, stream);
+}
+
 static int collect_streams(const Node *self, const Team *team, Stream *stream)
 {
     return (void)team, coeld_collect_streams(stream, self->streams, NULL, stream->rows);
@@ -266,7 +273,7 @@ static int run_node(const Node *self, const Team *team, Stream stream)
     if (self->run != pruned_feed_forward || self->gates != NULL) /* routing needs no turn: see coeld_experts */
         coeld_take_turn(group);
     const int done = run_normed(self, team, &stream);
-    if (done)
+    if (done && self->run != layer_embedding) /* too short to hide the other micro-batch's all-reduce */
         coeld_pass_turn(group);
     return done;
 }
@@ -297,6 +304,8 @@ int64_t coeld_run(const Node *nodes, int64_t count, Pass *pass, const float *x, 
             rows = pass->output_count, origins = pass->outputs;
         columns = nodes[i].columns ? nodes[i].columns : columns;
     }
+    if (done)
+        coeld_pass_turn(group);
     if (preload.bytes > 0) {
         group->preload = NULL;
         coeld_withdraw(&preload.work);
@@ -318,6 +327,7 @@ typedef struct Attribute {
 #define OWN(member) NAMED(#member, member)
 #define ATTENTION(member) NAMED(#member, attention.member)
 #define RECURRENT(member) NAMED(#member, recurrent.member)
+#define EMBEDDING(member) NAMED(#member, embedding.member)
 #define ROUTER(member) NAMED(#member, router.member)
 #define ACTIVATION(member) NAMED(#member, experts.activation.member)
 #define OF_BLOCKS OWN(norm), OWN(epsilon), OWN(gates)
@@ -339,7 +349,7 @@ static const struct {
     OPERATOR("Attention", attention, OF_MIXERS(attention), OWN(post_norms), ATTENTION(heads), ATTENTION(kv_heads),
              ATTENTION(dim), ATTENTION(window), ATTENTION(rope_first), ATTENTION(rope_half), ATTENTION(rope_all),
              ATTENTION(gated), ATTENTION(value_norm), ATTENTION(keys_as_values), ATTENTION(scale), ATTENTION(q_norm),
-             ATTENTION(k_norm), ATTENTION(normed_together), ATTENTION(sinks), ATTENTION(balance),
+             ATTENTION(k_norm), ATTENTION(normed_together), ATTENTION(sinks), ATTENTION(balance), ATTENTION(kv_distance),
              NAMED("budget", attention.indexer.budget),
              NAMED("index_heads", attention.indexer.heads), NAMED("index_dim", attention.indexer.dim),
              NAMED("index_q", attention.indexer.q), NAMED("index_q_norm", attention.indexer.q_norm),
@@ -353,6 +363,10 @@ static const struct {
              NAMED("router", router.matrix), NAMED("routed", router.experts), NAMED("router_epsilon", router.epsilon),
              ROUTER(chosen), ROUTER(sigmoid), ROUTER(renormalise), ROUTER(scale), ROUTER(correction), ROUTER(score),
              ROUTER(scales)),
+    OPERATOR("LayerEmbedding", layer_embedding, EMBEDDING(width), EMBEDDING(first), EMBEDDING(stride),
+             NAMED("ple_in", embedding.in), NAMED("ple_gate", embedding.gate), NAMED("ple_out", embedding.out),
+             NAMED("ple_norm", embedding.norm), NAMED("ple_post_norm", embedding.post_norm), EMBEDDING(epsilon),
+             EMBEDDING(scale), NAMED("alpha", embedding.activation.alpha), NAMED("cubic", embedding.activation.cubic)),
     OPERATOR("Linear", linear, OWN(matrix), OWN(columns)),
     OPERATOR("Head", head, OWN(matrix), OWN(norm), OWN(epsilon), OWN(cap)),
     OPERATOR("Experts", experts, OF_EXPERTS),

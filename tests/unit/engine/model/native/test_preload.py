@@ -150,6 +150,17 @@ def test_every_kind_of_block_is_loaded(tmp_path, monkeypatch, family, precision,
     assert {"page", *expected.split()} <= loaded, loaded
 
 
+def test_a_tail_loads_only_queries_and_the_pages_of_its_sources(tmp_path, monkeypatch) -> None:
+    store = Store(tmp_path / "store")
+    manifest = import_file(store, write_hybrid(tmp_path / "m", "gemma4_edge"), "tiny")
+    decode = Decode(store, manifest, monkeypatch)
+    arrays, loaded = (decode.tensors() | decode.pages()).items(), set()
+    for at, size in decode.by_one:
+        (name,) = (name for start, (name, n) in arrays if start <= at <= start + n - size)
+        loaded.add(name)
+    assert {"page", "qkv.w", "fc1.w"} <= loaded
+
+
 @pytest.mark.parametrize(
     "kinds",
     [

@@ -134,7 +134,7 @@ def test_a_holder_that_has_lost_its_parts_is_replaced_by_the_next(swarm, expecte
 def test_a_part_that_nobody_has_fails_the_request_with_its_cause(swarm) -> None:
     asked, _other = swarm(EVEN, set(ODD) - {3})
     asked.scheduler.patience_s = 0.0
-    with pytest.raises(NotCovered, match="no reachable device has part 3 of the n-gram table"):
+    with pytest.raises(NotCovered, match="no reachable device has part 3 of the embedding table"):
         asked.answer(prompt=PROMPT)
 
 
