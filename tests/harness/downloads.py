@@ -7,9 +7,9 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from coeld.importing.sources import catalogue, pacing
+from coeld.store.catalogue_files import entry_tables
 from coeld.ui.cli import main
 from lab.daemons.hub_server import sha256
 
@@ -33,18 +33,16 @@ class VirtualTime:
 @contextmanager
 def pinned_to(name: str, file: Path) -> Iterator[None]:
     """Replaces the hash of NAME[:TYPE], if the catalogue has one, by that of `file`."""
-    published, original = catalogue.lookup(name).sha256, catalogue.FOLDER
-    with TemporaryDirectory() as folder:
-        for path in original.glob("*.toml"):
-            text = path.read_text().replace(f'"{published}"', f'"{sha256(file)}"')
-            Path(folder, path.name).write_text(text)
-        try:
-            catalogue.FOLDER = Path(folder)
-            catalogue.catalogue.cache_clear()
-            yield
-        finally:
-            catalogue.FOLDER = original
-            catalogue.catalogue.cache_clear()
+    entry = catalogue.lookup(name)
+    table = entry_tables()[entry.variant_of or entry.name]
+    if entry.sha256:
+        (table["smaller"][entry.quant] if entry.variant_of else table)["sha256"] = sha256(file)
+    catalogue.catalogue.cache_clear()
+    try:
+        yield
+    finally:
+        entry_tables.cache_clear()
+        catalogue.catalogue.cache_clear()
 
 
 if __name__ == "__main__":

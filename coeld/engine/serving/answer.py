@@ -21,7 +21,7 @@ from coeld.engine.serving.text.call_mask import CallMask
 from coeld.engine.serving.text.calls import Parsed
 from coeld.engine.serving.text.chat_template import offered, unused_fields
 from coeld.engine.serving.text.dead_ends import without_dead_ends
-from coeld.engine.serving.text.dialects import HARMONY, HERMES, Expected, thoughts_after
+from coeld.engine.serving.text.dialects import HARMONY, HERMES, Expected, Thoughts, thoughts_after
 from coeld.engine.serving.text.echo import PromptEcho
 from coeld.engine.serving.text.grammars import grammar_of
 from coeld.engine.serving.text.line_limits import LineLimits
@@ -34,6 +34,7 @@ from coeld.engine.serving.text.schemas import enforceable, enforceable_tool
 from coeld.engine.serving.text.tokenizer import Context, ModelText, Stream
 from coeld.engine.serving.vision.images import Files
 from coeld.errors import BadRequest, CoeldError
+from coeld.store.catalogue_files import makers_sampling
 from coeld.store.shape import REQUANTIZED_BITS, Shape
 from coeld.wire import requests as events
 from coeld.wire.images import OMITTED, without
@@ -102,10 +103,9 @@ def request_for(
     tokens_max = context.room(prompt.tokens, ask.max_tokens, param)
     text.check(ask.logit_bias, "logit_bias")
     text.check(ask.stop_token_ids, "stop_token_ids")
+    recommended = _recommended(text, ask, prompt.source)
     sampler = Sampler(
-        sampling_of(
-            _with_all_biases(text, ask), text.manifest.sampling, text.manifest.suppress_tokens
-        ),
+        sampling_of(_with_all_biases(text, ask), recommended, text.manifest.suppress_tokens),
         prompt.tokens,
         rules=mask,
         top_logprobs=ask.logprobs,
@@ -175,6 +175,19 @@ def _end_tokens(text: ModelText, ask: GenerationRequest) -> frozenset[int]:
     return frozenset(ask.stop_token_ids).union(() if ask.ignore_eos else own)
 
 
+def _thoughts(text: ModelText, ask: GenerationRequest, prompt: str) -> Thoughts | None:
+    before = prompt.removesuffix(open_reasoning(text, ask, prompt))
+    return thoughts_after(before, prefill_of(ask), text.written)
+
+
+def _recommended(text: ModelText, ask: GenerationRequest, prompt: str) -> Mapping[str, float]:
+    """Return the maker's sampling for the mode that the prompt selects. Code that is filled in has
+    to repeat its names, so it gets no presence penalty."""
+    reasons = _thoughts(text, ask, prompt) is not None
+    values = makers_sampling(text.manifest.source, reasons) or text.manifest.sampling
+    return values | {"presence_penalty": 0.0} if ask.fills_middle else values
+
+
 def sampling_of(
     ask: GenerationRequest, recommended: Mapping[str, float], suppressed: tuple[int, ...] = ()
 ) -> Sampling:
@@ -236,16 +249,14 @@ def _expected(text: ModelText, ask: GenerationRequest, prompt: str) -> Expected:
     default = text.knows_tools or not required
     parallel = default if ask.parallel_calls is None else ask.parallel_calls
     tools = tuple(enforceable_tool(tool, required) for tool in offered(ask))
-    reasoning = open_reasoning(text, ask, prompt)
-    thoughts = thoughts_after(prompt.removesuffix(reasoning), prefill_of(ask), text.written)
     return Expected(
         text.dialect,
         tools,
         required,
         parallel and text.dialect.parallel,
         form,
-        thoughts,
-        bool(reasoning),
+        _thoughts(text, ask, prompt),
+        bool(open_reasoning(text, ask, prompt)),
         withheld=() if tools else ask.tools,
     )
 

@@ -17,7 +17,6 @@ from coeld.importing.formats.vocabulary import (
     suppressed,
 )
 from coeld.importing.own_template import OwnTemplate
-from coeld.importing.sources.catalogue import sampling_for
 from coeld.store.chat_template import checked
 
 UNKNOWN: Final = 2
@@ -181,7 +180,7 @@ def read_vocabulary(
         eos_tokens=ends,
         add_bos=add_bos or kind == GEMMA,  # whatever its file says, as in llama.cpp
         chat_template=checked(template, _others(file, tokens), file.source) or None,
-        sampling=recommended(sampling | sampling_for(file.source)),
+        sampling=recommended(sampling),
         eos_texts=tuple(tokens[end] for end in ends if end < vocab),
         suppress_tokens=suppressed(file.config.get("tokenizer.ggml.suppress_tokens"), vocab),
     )

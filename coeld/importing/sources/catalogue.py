@@ -1,21 +1,18 @@
 """Reads the catalogue of known models: one small file each, in the repository's folder `models/`.
 
 An entry says where the bytes come from, never the weights themselves.
-(`coeld/catalogue` is a link to that folder, so that it is installed with the package.)
 """
 
 import re
-import tomllib
 from dataclasses import dataclass, field, replace
 from functools import cache
-from pathlib import Path
 from typing import Final, Literal
 
 from msgspec import convert
 
 from coeld.importing.sources.hub_reference import HubReference, has_type, parse_reference
+from coeld.store.catalogue_files import entry_name_for, entry_tables
 
-FOLDER: Final = Path(__file__).parents[2] / "catalogue"
 QUANT: Final = re.compile(r"(UD-)?([IT]?Q\d|MXFP4|NVFP4|B?F16|F32)\w{0,12}", re.ASCII)
 """Matches the type in a GGUF file's name, such as Q4_K_M or UD-IQ2_M."""
 
@@ -71,7 +68,9 @@ class CatalogueEntry:
     never_reasons: bool = False
     """The model does not reason, even if its chat template has the markers for it."""
     sampling: dict[str, float] = field(default_factory=dict)
-    """Holds the author's recommendations, which GGUF files rarely include."""
+    """Holds the maker's recommendation for general tasks, which replaces that of the files."""
+    sampling_without_reasoning: dict[str, float] = field(default_factory=dict)
+    """Replaces `sampling` in an answer without reasoning, if the maker has a set for that."""
 
     @property
     def quant(self) -> str:
@@ -105,19 +104,13 @@ class CatalogueEntry:
 @cache
 def catalogue() -> tuple[CatalogueEntry, ...]:
     """Returns all known models, sorted by name. A malformed entry is a programming mistake."""
-    paths = sorted(FOLDER.glob("*.toml"), key=lambda path: path.stem)
-    return tuple(
-        convert({**tomllib.loads(p.read_text()), "name": p.stem}, CatalogueEntry) for p in paths
-    )
+    tables = entry_tables().items()
+    return tuple(convert({**table, "name": name}, CatalogueEntry) for name, table in tables)
 
 
 def entry_for(source: str) -> CatalogueEntry | None:
     """Return the entry for a manifest's source: hf:ORG/NAME@COMMIT:FILE, or ollama:NAME."""
-    if source.startswith("ollama:"):
-        return next((e for e in catalogue() if source.removeprefix("ollama:") in e.aliases), None)
-    sources = ((each, e) for e in catalogue() for each in (e.source, e.types_source) if each)
-    entries = {each.partition("@")[0].lower(): entry for each, entry in sources}
-    return entries.get(source.partition("@")[0].lower())
+    return _named(entry_name_for(source))
 
 
 def pinned_entry(reference: HubReference, path: str) -> CatalogueEntry | None:
@@ -126,12 +119,6 @@ def pinned_entry(reference: HubReference, path: str) -> CatalogueEntry | None:
     files = listed_files(entry) if (entry := entry_for(commit)) else []
     pinned = (file for file in files if file.source.lower().startswith(commit))
     return next((file for file in pinned if has_type(path, file.quant)), None)
-
-
-def sampling_for(source: str) -> dict[str, float]:
-    """Returns the catalogue's recommendations for a model from this source."""
-    entry = entry_for(source)
-    return entry.sampling if entry else {}
 
 
 def lookup(name: str) -> CatalogueEntry | None:

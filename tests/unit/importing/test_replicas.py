@@ -15,7 +15,13 @@ from coeld.importing.importer import installed_bytes
 from coeld.importing.ngram_import import ngram_import
 from coeld.importing.quantize.precision import Precision, plan_import
 from coeld.importing.quantize.transcoder import Transcoder
-from coeld.importing.sources.catalogue import CatalogueEntry, catalogue, listed_files, lookup
+from coeld.importing.sources.catalogue import (
+    CatalogueEntry,
+    catalogue,
+    entry_for,
+    listed_files,
+    lookup,
+)
 from coeld.importing.sources.hub_reference import parse_reference
 from coeld.planning.fit import catalogue_demand, catalogue_shape, published_bytes
 from coeld.planning.fleet import read_fleet
@@ -163,7 +169,7 @@ def test_a_small_file_is_installed_by_name_and_runs(
             main(["model", "add", [*entry.aliases, entry.name][0], "--store", str(store.root)]) == 0
         )
     manifest = store.manifest(entry.name)
-    assert manifest.sampling == entry.sampling
+    assert entry_for(manifest.source) == entry
     model = OpenModel(manifest, store)
     model.hold_everything()
     logits = logits_of(model, model.text.encode("Plums and pears"), [3, 9])

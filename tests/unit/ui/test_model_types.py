@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from coeld.importing.sources.catalogue import listed_files, lookup
+from coeld.importing.sources.catalogue import entry_for, listed_files, lookup
 from coeld.importing.sources.hub_reference import parse_reference
 from coeld.planning.fit import catalogue_demand, fit, named_fit
 from coeld.planning.fleet import read_fleet
@@ -63,7 +63,7 @@ def test_a_type_is_installed_from_the_pinned_commit(
         assert main(["model", "add", f"{NAME}:{typed}"]) == 0
     manifest = store.manifest(f"{NAME}-{quant.lower()}")
     assert manifest.source == f"hf:{SMALL.repository}@{SMALL.revision}:m-{quant}.gguf"
-    assert (manifest.sampling, manifest.licence) == (lookup(NAME).sampling, "Apache-2.0")
+    assert (entry_for(manifest.source), manifest.licence) == (lookup(NAME), "Apache-2.0")
     fetched = hub.weight_bytes()
     assert main(["model", "add", f"{NAME}:{typed}"]) == 0
     assert hub.weight_bytes() == fetched

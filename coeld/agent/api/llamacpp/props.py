@@ -14,6 +14,7 @@ from coeld.agent.api.openai.request import ParsedBody
 from coeld.agent.catalogue.models import Models
 from coeld.errors import ModelError
 from coeld.ids import ModelHash
+from coeld.store.catalogue_files import makers_sampling
 from coeld.store.store import Store
 from coeld.wire.demand import Installed
 from coeld.wire.requests import REPORTED_SAMPLING, USUAL_SAMPLING, GenerationRequest
@@ -112,4 +113,4 @@ def _read(store: Store, model: Installed) -> _Stored:
         "bos_token": spellings.get(manifest.bos_token, ""),
         "eos_token": spellings.get(next(iter(manifest.eos_tokens), None), ""),
     }
-    return _Stored(texts, manifest.sampling)
+    return _Stored(texts, makers_sampling(manifest.source) or manifest.sampling)

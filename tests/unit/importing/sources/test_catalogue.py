@@ -32,8 +32,10 @@ def test_every_entry_is_well_formed() -> None:
         assert entry.licence
         if entry.quant and entry.name not in UNPINNED:
             assert re.fullmatch("[0-9a-f]{64}", entry.sha256), entry.name
-        assert recommended(entry.sampling) == entry.sampling
-        assert parse_reference(entry.source).selector or not entry.sampling, "only for GGUF"
+        for values in map(dict, (entry.sampling, entry.sampling_without_reasoning)):
+            assert 0 <= values.pop("presence_penalty", 0) <= 2
+            assert recommended(values) == values
+        assert entry_for(f"hf:{parse_reference(entry.source).repository}@{'a' * 40}:m") is entry
         assert all(lookup(alias.upper()) is entry for alias in entry.aliases), entry.name
         for file in listed_files(entry)[1:]:
             assert lookup(file.typed_name) == file
