@@ -18,6 +18,7 @@ BENCHMARKS = {
     "distributed.swarm": "a model over several devices in the lab (root)",
     "distributed.scaling": "what two and four devices gain over one (root)",
     "distributed.drafts": "what a draft head gains, and where a pass's time goes (root)",
+    "distributed.penalties": "what the default presence and repetition penalties cost a group",
     "distributed.all_reduce": "what all-reduces cost in real time, beside another checkout",
     "distributed.switch_queue": "what a switch with little memory costs a prefill (root)",
     "distributed.following": "what a layout gains that follows the workload (root)",

@@ -201,8 +201,12 @@ class Asked:
         return [(1000 * np.median(each, axis=0)).tolist() for each in found]
 
 
-def serve(store: Store, name: str, folder: Path, key: str, host: str) -> None:
-    """Prints its id and port, reads all addresses, and then answers each line."""
+@contextmanager
+def rank_of_group(
+    store: Store, name: str, folder: Path, key: str, host: str
+) -> Iterator[tuple[OpenModel, list[Any]]]:
+    """Prints its id and port, and reads a line that begins with all addresses. Yields the loaded
+    model, and the rest of that line."""
     use_threads(1)
     sys.setswitchinterval(0.0005)
     manifest = store.manifest(name)
@@ -211,13 +215,19 @@ def serve(store: Store, name: str, folder: Path, key: str, host: str) -> None:
         model, shape = OpenModel(manifest, store, peers=Peers(introduction, 5.0)), manifest.shape
         server.serve(introduction, shape.residual_width, model.welcome)
         print(json.dumps((introduction.node, listener.port)), flush=True)
-        listed, rates = json.loads(input())
+        listed, *rest = json.loads(input())
         addresses = {NodeId(node): (host, port) for node, port, host in listed}
         layout = layout_of(shape, dict.fromkeys(addresses, model.demand.lots()))
         own = shares(layout.primary, shape.experts)[introduction.node]
         model.experts.load(members(own, shape.experts))
         last = model.demand.last_layer(own)
         model.follow(RouteTable(manifest.hash, layout, addresses, draft_head=last))
+        yield model, rest
+
+
+def serve(store: Store, name: str, folder: Path, key: str, host: str) -> None:
+    """Joins the group, and then answers each line."""
+    with rank_of_group(store, name, folder, key, host) as (model, (rates,)):
         model.load_draft_head()
         asked = Asked(model, rates)
         print("{}", flush=True)

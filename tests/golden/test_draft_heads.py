@@ -183,6 +183,22 @@ def test_ranks_hold_their_parts_of_the_head_and_give_the_logits_of_one_device(
         pipeline.draft(DraftStep(69), inputs[:1].astype(np.float32))
 
 
+def test_penalties_keep_drafts_and_the_text_in_a_group_and_in_a_batch(devices, store) -> None:
+    def answers(asked: Device, *penalties: dict) -> list[Request]:
+        samplers = (Sampler(Sampling(1.0, top_k=2, seed=1, **each), PROMPT) for each in penalties)
+        requests = [asked.submit(60, PROMPT, sampler=each) for each in samplers]
+        asked.finish()
+        return requests
+
+    *group, alone = devices(store)
+    penalties = {}, {"presence_penalty": 0.3}, {"repetition_penalty": 1.05}
+    expected = [each.tokens for each in answers(alone, *penalties)]
+    leader = rigged(routed(group, ROUTES["three ranks"]), expected[1], 0.9)
+    (request,) = answers(leader, penalties[1])
+    assert (request.tokens, request.stats.accepted_tokens > 20) == (expected[1], True)
+    assert [each.tokens for each in answers(leader, *penalties)] == expected
+
+
 @pytest.mark.parametrize(
     "way", [way if way == "three ranks" else pytest.param(way, marks=SLOW) for way in ROUTES]
 )

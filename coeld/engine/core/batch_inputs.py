@@ -6,13 +6,13 @@ from coeld.compression.rows import Rows
 from coeld.engine.core.batching import BatchPlan
 from coeld.engine.core.boundary import RequestBoundary
 from coeld.engine.core.request import Request
-from coeld.engine.model.batch import TOKEN_MASK, Batch
+from coeld.engine.model.batch import NO_FLOOR, TOKEN_MASK, Batch, LogitFloor
 from coeld.wire.deaths import pack_work
 
 
 def take_batch(plan: BatchPlan, draft: list[int], shared_tag: int) -> Batch:
     """Take the planned tokens from their requests, where they now count as scheduled."""
-    segments, tops = [], []
+    segments, tops, floors = [], [], []
     for request, count in plan.counts.items():
         if request.tag != shared_tag:
             request.make_private()
@@ -20,9 +20,11 @@ def take_batch(plan: BatchPlan, draft: list[int], shared_tag: int) -> Batch:
         segments.append(segment)
         if segment.outputs:
             tops.append(request.top)
+            floors.append(request.sampler.floor)
     top = max(tops) if tops and all(tops) else 0  # 0 means all logits
+    floor = LogitFloor._make(map(max, zip(*floors, strict=True))) if top else NO_FLOOR  # the lowest
     work = pack_work(each.work(each.scheduled + len(draft), in_pass=True) for each in plan.counts)
-    return Batch(segments, plan.considered[0].wants_logits, top, plan.error, work=work)
+    return Batch(segments, plan.considered[0].wants_logits, top, plan.error, work=work, floor=floor)
 
 
 def embed_with_images(

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
 from coeld.engine.core.repetition import REPEATED_TOKENS, RepetitionGuard
-from coeld.engine.model.batch import DRAFT_CANDIDATES, DRAFT_TOKENS_MAX
+from coeld.engine.model.batch import DRAFT_CANDIDATES, DRAFT_TOKENS_MAX, LogitFloor
 
 SEED_MASK: Final = (1 << 64) - 1
 GREEDY_BELOW: Final = 1e-6
@@ -70,6 +70,11 @@ class Sampling:
     def adjusts(self) -> bool:
         """Return whether logits are changed before a token is drawn."""
         return any(self.penalties) or bool(self.logit_bias)
+
+    @property
+    def kept(self) -> int:
+        """Return among how many of the likeliest tokens one is drawn; 0 sets no limit."""
+        return 1 if self.temperature < GREEDY_BELOW else self.top_k
 
     def generator(self) -> "np.random.Generator":
         # numpy takes no negative ones
@@ -226,6 +231,8 @@ class Sampler:
         self._generator = self.sampling.generator()
         self._seen = np.unique(np.asarray(prompt, np.int64))
         """Holds the tokens of prompt and answer, each once; without penalties, of the prompt."""
+        self._answered = np.empty(0, np.int64)
+        """With penalties and without a window, this holds the keys of `_counts`."""
         self._penalizes = any(self.sampling.penalties)
         self._counts: Counter[int] = Counter()
         """Counts the tokens in the penalty window or, without one, those in the answer."""
@@ -252,16 +259,23 @@ class Sampler:
         it."""
         sampling = self.sampling
         raises = min(sampling.penalties) < 0 or max(sampling.logit_bias.values(), default=0) > 0
-        if self.rules is not None or self._top_logprobs is not None or raises:
-            return 0
-        kept = 1 if sampling.temperature < GREEDY_BELOW else sampling.top_k
-        if not kept:
+        if self.rules is not None or self._top_logprobs is not None or raises or not sampling.kept:
             return 0
         lowered = len(sampling.logit_bias)
         if self._penalizes:
-            seen = len(self._seen)
+            seen = len(self._counts) if sampling.repetition_penalty == 1 else len(self._seen)
             lowered += min(seen, sampling.penalty_window or seen) + DRAFT_TOKENS_MAX
-        return kept + lowered
+        return sampling.kept + lowered
+
+    @property
+    def floor(self) -> LogitFloor:
+        """Return a second bound, which does not grow with the answer. It holds unless `top` is 0.
+        A frequency penalty has no such bound."""
+        sampling = self.sampling
+        if sampling.frequency_penalty:
+            return LogitFloor(self.top)
+        place = sampling.kept + len(sampling.logit_bias)
+        return LogitFloor(place, sampling.repetition_penalty, sampling.presence_penalty)
 
     def choose(self, logits: NDArray[np.float32]) -> int:
         """Return the next token for logits (V,)."""
@@ -306,8 +320,11 @@ class Sampler:
         self._take(token)
 
     def _take(self, token: int) -> None:
-        if self._penalizes and token not in self._counts and not (self._seen == token).any():
-            self._seen = np.append(self._seen, token)
+        if self._penalizes and token not in self._counts:
+            if self.sampling.penalty_window is None:
+                self._answered = np.append(self._answered, token)
+            if not (self._seen == token).any():
+                self._seen = np.append(self._seen, token)
         self._count(token)
         if self.budget:
             self.budget.add()
@@ -353,16 +370,19 @@ class Sampler:
     def _penalized(self, logits: NDArray[np.float32]) -> NDArray[np.float32]:
         """Apply the penalties and biases, in place."""
         sampling = self.sampling
+        seen, counted = self._seen, self._answered
+        if sampling.penalty_window is not None:
+            seen = counted = np.fromiter(self._counts, np.int64)
         if sampling.repetition_penalty != 1:
             factor = np.float32(sampling.repetition_penalty)
-            windowed = sampling.penalty_window is not None
-            seen = np.fromiter(self._counts, np.int64) if windowed else self._seen
             found = logits[seen]
             logits[seen] = np.where(found > 0, found / factor, found * factor)
-        if self._counts and (sampling.frequency_penalty or sampling.presence_penalty):
+        if sampling.frequency_penalty:
             counts = np.fromiter(self._counts.values(), np.float32)
             penalty = counts * sampling.frequency_penalty + sampling.presence_penalty
-            logits[np.fromiter(self._counts, np.int64)] -= penalty.astype(np.float32)
+            logits[counted] -= penalty.astype(np.float32)
+        elif sampling.presence_penalty:
+            logits[counted] -= np.float32(sampling.presence_penalty)
         for token, bias in sampling.logit_bias.items():
             logits[token] += np.float32(bias)
         return logits

@@ -150,6 +150,19 @@ def row_plans(segments: Sequence[Segment], layers: int, rounding_ranks: int) -> 
     return np.hstack(plans)
 
 
+class LogitFloor(NamedTuple):
+    """Bounds the logits that top-k can keep after penalties. Even if all of the `place` largest are
+    penalized, they stay at or above the last of them with both penalties: that is the floor."""
+
+    place: Natural = 0
+    """0 sets no floor."""
+    repetition_penalty: Annotated[float, Meta(ge=1)] = 1.0
+    presence_penalty: Annotated[float, Meta(ge=0)] = 0.0
+
+
+NO_FLOOR: Final = LogitFloor()
+
+
 class Batch(NamedTuple):
     """Holds the tokens of one forward pass."""
 
@@ -173,6 +186,8 @@ class Batch(NamedTuple):
     """Each rank has this in its work log meanwhile; see coeld.engine.model.work_log."""
     embedded: bytes = b""
     """Holds the first layer's input as float32 if there are images, and all layers need it."""
+    floor: LogitFloor = NO_FLOOR
+    """Unless `top` is 0, the logits below this may be -inf too."""
 
     def hop_errors(self, stage: range, layer: int) -> Errors:
         """Return the errors allowed in the input of `layer`, on its way to or from a remote stage.

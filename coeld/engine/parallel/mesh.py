@@ -34,7 +34,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from coeld.compression.rows import Rows, all_reduce_step
-from coeld.engine.model.batch import RowCounts
+from coeld.engine.model.batch import NO_FLOOR, LogitFloor, RowCounts
 from coeld.engine.model.draft_head import DraftLayer
 from coeld.engine.model.experts import Held
 from coeld.engine.model.graphs import Table
@@ -156,11 +156,17 @@ class Mesh:
         return sum(channel.members[rank].busy_us for channel in self.channels)
 
     def gather_results(
-        self, checksum: int, used_gpu: bool, own: Rows | None, top: int, counts: RowCounts
+        self,
+        checksum: int,
+        used_gpu: bool,
+        own: Rows | None,
+        top: int,
+        counts: RowCounts,
+        floor: LogitFloor = NO_FLOOR,
     ) -> Rows | None:
         """Send this rank's report and its `own` part of the logits to the leader. There, return the
-        logits of all ranks; all but the `top` largest of a row may be -inf. The leader's `counts`
-        become the sum over all ranks. Raises PeerError."""
+        logits of all ranks; all but the `top` largest of a row may be -inf, and so may those below
+        the `floor`. The leader's `counts` become the sum over all ranks. Raises PeerError."""
         results, logits = self._results, None
         self.reports[self.rank] = structs.RankReport(checksum, used_gpu)
         results.counts, results.count_values = counts.ctypes.data, counts.size
@@ -168,6 +174,7 @@ class Mesh:
         if own is not None:
             vocab = self._borders[-1]
             results.rows, results.top, results.own = len(own), min(top, vocab), own.ctypes.data
+            results.floor_place, results.floor_factor, results.floor_offset = floor
             if self.rank == 0:
                 logits = np.empty((len(own), vocab), np.float32)
                 results.logits = logits.ctypes.data

@@ -212,7 +212,7 @@ class Rank:
             logits = self.outputs(batch, hidden) if batch.logits and self._last else None
         checksum = zlib.crc32(hidden.data)
         return hidden, self._mesh.gather_results(
-            checksum, self.used_gpu, logits, batch.top, self.row_counts
+            checksum, self.used_gpu, logits, batch.top, self.row_counts, batch.floor
         )
 
     @property

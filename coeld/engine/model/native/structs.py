@@ -121,7 +121,11 @@ class RankReport(Structure):
 
 
 class PassResults(Structure):
-    _fields_ = int64_fields("rows top borders own logits reports counts count_values")
+    _fields_ = (
+        *int64_fields("rows top borders own logits reports counts count_values floor_place"),
+        ("floor_factor", c_float),
+        ("floor_offset", c_float),
+    )
 
 
 class Fault(IntEnum):

@@ -102,7 +102,7 @@ class GroupChannel:
         """Until `connect`, nobody is waited for: that measures one rank's share alone."""
         self._plan, self._index, self._number = plan, index, plan.group ^ index
         count, rows = len(plan.ranks), BATCH_TOKENS_MAX * (2 if shape.post_norms else 1)
-        results = 4 * (shape.vocab + BATCH_TOKENS_MAX * len(RowCount)) + MESSAGE_SPARE_BYTES
+        results = 4 * (shape.vocab + 1 + BATCH_TOKENS_MAX * len(RowCount)) + MESSAGE_SPARE_BYTES
         room = max(9 * rows * (shape.hidden + TILE_MAX), results)
         self._buffers = sparse_array((count, room), np.uint8)
         self.group = structs.Group(plan.rank, count, room, exchange=self._number)

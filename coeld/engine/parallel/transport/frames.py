@@ -52,7 +52,7 @@ from coeld.wire.layout import Blocks, Layer
 from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
-VERSION: Final = 35
+VERSION: Final = 36
 """Raise this whenever a message changes."""
 NUMERICS: Final = 6
 """Raise this whenever logits change in any bit. Devices work together only if it is the same."""

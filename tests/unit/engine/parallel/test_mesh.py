@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 
-from coeld.engine.core.sampler import top_tokens
+from coeld.engine.core.sampler import Sampler, Sampling, top_tokens
+from coeld.engine.model.batch import LogitFloor
 from coeld.engine.parallel.mesh import Mesh
 from coeld.engine.parallel.transport.client import Silence
 from coeld.engine.parallel.transport.frames import GroupKey, GroupPlan, RankInfo
@@ -91,6 +92,53 @@ def test_the_leader_gets_the_logits_that_the_sampler_can_choose(mesh, key, rows,
     np.testing.assert_array_equal(found, logits)
     np.testing.assert_array_equal(summed, counts() * 11)
     assert [(each.checksum, each.used_gpu) for each in leader.reports] == [(7, 0), (8, 1)]
+
+
+@pytest.mark.parametrize("mean", [20, -60])
+@pytest.mark.parametrize(
+    ("penalties", "spread", "are_few"),
+    [
+        ({"presence_penalty": 1.5}, 6, True),
+        ({"repetition_penalty": 1.05}, 6, True),
+        ({"repetition_penalty": 1.02, "presence_penalty": 1}, 6, True),
+        ({"presence_penalty": 1.5}, 0.1, False),
+        ({"frequency_penalty": 1}, 6, False),
+    ],
+)
+def test_few_logits_give_the_same_tokens_late_in_a_penalized_answer(
+    mesh, mean, penalties, spread, are_few
+) -> None:
+    leader, ends = mesh(0, None)
+    rank, _ = mesh(1, None, ends)
+    theirs = leader.vocabulary[1]
+    few, every = (Sampler(Sampling(2.0, top_k=2, seed=0, **penalties)) for _ in range(2))
+    for token in theirs[::2]:
+        few.replay(token, theirs.stop), every.replay(token, theirs.stop)
+    logits = np.random.default_rng(0).normal(mean, spread, (40, theirs.stop)).astype(np.float32)
+    logits[:, : theirs.start], sent = -1000, []
+    for rows in np.split(logits, 10):  # as with drafts
+        for one in rank, leader:
+            found = one.gather_results(7, False, part(one, rows), few.top, counts(), few.floor)
+        assert [*map(few.choose, found)] == [*map(every.choose, rows)]
+        sent += np.isfinite(found[:, theirs.start :]).sum(1).tolist()
+    assert (np.median(sent) < 8) == are_few
+
+
+@pytest.mark.parametrize("top", [5, 1 << 20])
+def test_a_floor_hides_no_nan(mesh, top: int) -> None:
+    leader, ends = mesh(0, None)
+    logits = np.arange(leader.vocabulary[1].stop, dtype=np.float32)[None]
+    logits[0, -9] = np.nan
+    for one in mesh(1, None, ends)[0], leader:
+        found = one.gather_results(7, False, part(one, logits), top, counts(), LogitFloor(2, 1, 1))
+    assert np.isnan(found).any()
+
+
+@pytest.mark.parametrize("length", [0, 1, 3, 0xFFFFFFFF])
+def test_a_row_of_another_length_than_it_says_is_refused(mesh, length: int) -> None:
+    (piece,) = sent_by_rank(mesh, None, top=2)
+    with pytest.raises(FrameError, match=B):
+        receive(mesh, None, piece[:-20] + struct.pack("<I", length) + piece[-16:], top=2)
 
 
 def test_a_logit_that_is_not_of_that_rank_is_refused(mesh) -> None:

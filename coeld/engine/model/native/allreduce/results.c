@@ -40,6 +40,24 @@ static void select_largest(const float *logits, int64_t width, int64_t count, Ca
         heap[0].logit = NAN;
 }
 
+/* Select the logits that reach the floor. Returns their number, or 0 if they are more than `room`
+ * or one is a NaN. */
+static int64_t select_above_floor(const PassResults *results, const float *logits, int64_t width,
+                                  int64_t room, Candidate *found)
+{
+    select_largest(logits, width, results->floor_place, found);
+    const float last = found[0].logit, factor = results->floor_factor;
+    const float least = (last > 0 ? last / factor : last * factor) - results->floor_offset;
+    int64_t count = 0;
+    for (int64_t token = 0; token < width; token++)
+        if (logits[token] >= least) {
+            if (count == room)
+                return 0;
+            found[count++] = (Candidate){logits[token], (uint32_t)token};
+        }
+    return count;
+}
+
 /* Some rows of a pass's results. */
 typedef struct {
     const PassResults *all;
@@ -48,32 +66,53 @@ typedef struct {
 
 static int64_t width_of(const PassResults *results, int64_t rank) { return results->borders[rank + 1] - results->borders[rank]; }
 
-/* How many candidates stand for a row of this rank; 0: the row travels whole. */
-static int64_t candidates_of(const PassResults *results, int64_t rank)
+/* At most so many candidates stand for a row of this rank; 0: the row may travel whole. */
+static int64_t candidates_max(const PassResults *results, int64_t rank)
 {
     return 8 * results->top < width_of(results, rank) ? results->top : 0;
 }
 
-static int64_t row_bytes(const PassResults *results, int64_t rank)
+/* A row is the number of its candidates and then those, or 0 and then all its logits. */
+static int64_t row_bytes(int64_t width, int64_t candidates)
 {
-    const int64_t candidates = candidates_of(results, rank);
-    return candidates ? candidates * (int64_t)sizeof(Candidate) : width_of(results, rank) * (int64_t)sizeof(float);
+    const int64_t values =
+        candidates ? candidates * (int64_t)sizeof(Candidate) : width * (int64_t)sizeof(float);
+    return (int64_t)sizeof(uint32_t) + values;
 }
 
-static int64_t counts_bytes(const PassResults *results) { return results->count_values * (int64_t)sizeof *results->counts; }
+static int64_t counts_bytes(const PassResults *results)
+{
+    return results->count_values * (int64_t)sizeof *results->counts;
+}
+
+/* Returns the end of the row. */
+static char *write_row(const PassResults *results, int64_t rank, int64_t row, char *to)
+{
+    const int64_t width = width_of(results, rank), most = candidates_max(results, rank),
+                  room = most ? most : width / 8;
+    const float *logits = results->own + row * width;
+    Candidate *const values = (Candidate *)(to + sizeof(uint32_t));
+    uint32_t count = 0;
+    if (results->top && 0 < results->floor_place && results->floor_place < room)
+        count = (uint32_t)select_above_floor(results, logits, width, room, values);
+    if (count == 0 && most) {
+        select_largest(logits, width, most, values);
+        count = (uint32_t)most;
+    }
+    if (count == 0)
+        memcpy(values, logits, (size_t)width * sizeof(float));
+    memcpy(to, &count, sizeof count);
+    return to + row_bytes(width, count);
+}
 
 static void send_chunk(Group *group, const Chunk *chunk)
 {
     const PassResults *results = chunk->all;
-    const int64_t width = width_of(results, group->me), candidates = candidates_of(results, group->me);
     char *const message = coeld_message(group);
     char *to = (char *)memcpy(message, &results->reports[group->me], sizeof(RankReport)) + sizeof(RankReport);
     to = (char *)memcpy(to, results->counts, (size_t)counts_bytes(results)) + counts_bytes(results);
-    for (int64_t row = chunk->first; row < chunk->first + chunk->count; row++, to += row_bytes(results, group->me))
-        if (candidates)
-            select_largest(results->own + row * width, width, candidates, (Candidate *)to);
-        else
-            memcpy(to, results->own + row * width, (size_t)width * sizeof(float));
+    for (int64_t row = chunk->first; row < chunk->first + chunk->count; row++)
+        to = write_row(results, group->me, row, to);
     coeld_send_to_leader(group, to - message);
 }
 
@@ -99,7 +138,8 @@ static int read_chunk(void *data, int64_t rank, int64_t first, int64_t count, co
     const Chunk *chunk = data;
     const PassResults *results = chunk->all;
     (void)first, (void)count;
-    if (bytes != (int64_t)sizeof(RankReport) + counts_bytes(results) + chunk->count * row_bytes(results, rank))
+    const char *const end = from + bytes;
+    if (bytes < (int64_t)sizeof(RankReport) + counts_bytes(results))
         return 0;
     memcpy(&results->reports[rank], from, sizeof(RankReport));
     from += sizeof(RankReport);
@@ -109,20 +149,30 @@ static int read_chunk(void *data, int64_t rank, int64_t first, int64_t count, co
         results->counts[i] += theirs;
     }
     from += counts_bytes(results);
-    for (int64_t row = chunk->first; row < chunk->first + chunk->count; row++, from += row_bytes(results, rank)) {
+    for (int64_t row = chunk->first; row < chunk->first + chunk->count; row++) {
+        const int64_t width = width_of(results, rank);
         float *logits = results->logits + row * chunk->vocab + results->borders[rank];
-        if (!read_row(from, width_of(results, rank), candidates_of(results, rank), logits))
+        uint32_t candidates;
+        if (end - from < (int64_t)sizeof candidates)
             return 0;
+        memcpy(&candidates, from, sizeof candidates);
+        if (end - from < row_bytes(width, candidates) ||
+            !read_row(from + sizeof candidates, width, candidates, logits))
+            return 0;
+        from += row_bytes(width, candidates);
     }
-    return 1;
+    return from == end;
 }
 
 void coeld_gather_results(Group *group, const PassResults *results)
 {
     int64_t widest = 1;
-    for (int64_t rank = 1; rank < group->count; rank++)
-        widest = row_bytes(results, rank) > widest ? row_bytes(results, rank) : widest;
-    const int64_t rows_max = (group->room - MESSAGE_SPARE_BYTES - counts_bytes(results)) / widest, own = width_of(results, 0);
+    for (int64_t rank = 1; rank < group->count; rank++) {
+        const int64_t bytes = row_bytes(width_of(results, rank), candidates_max(results, rank));
+        widest = bytes > widest ? bytes : widest;
+    }
+    const int64_t rows_max = (group->room - MESSAGE_SPARE_BYTES - counts_bytes(results)) / widest,
+                  own = width_of(results, 0);
     Chunk chunk = {results, results->borders[group->count]};
     for (int64_t row = 0; group->me == 0 && row < results->rows; row++)
         memcpy(results->logits + row * chunk.vocab, results->own + row * own, (size_t)own * sizeof(float));

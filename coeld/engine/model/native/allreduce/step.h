@@ -102,10 +102,12 @@ typedef struct {
     RankReport *reports;        /* (ranks); each rank fills in its own */
     uint32_t *counts;       /* this rank's row counts, to which the leader adds those of the others */
     int64_t count_values;
+    int64_t floor_place;    /* nor are logits needed that lie below this floor; see LogitFloor in batch.py */
+    float floor_factor, floor_offset;
 } PassResults;
 
 /* End a pass: the leader gets all reports and logits, with -inf for those that are not needed. A buffer must hold one
- * row of logits, the counts and MESSAGE_SPARE_BYTES. */
+ * row of logits with its length, the counts and MESSAGE_SPARE_BYTES. */
 void coeld_gather_results(Group *group, const PassResults *results);
 
 /* Whole numbers in as few bits as the largest of each 128 needs; returns the bytes, at most 8 a number and 2

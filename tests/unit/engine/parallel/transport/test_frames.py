@@ -23,4 +23,4 @@ def outline(kind) -> object:
 def test_a_changed_message_needs_a_new_version() -> None:
     schema = outline(inspect.type_info(frames.Request | frames.PeerReply))
     digest = sha256(repr(schema).encode()).hexdigest()[:16]
-    assert (frames.VERSION, digest) == (35, "56c8042492e0e1ce"), "raise VERSION, and update both"
+    assert (frames.VERSION, digest) == (36, "3e73ac7d84c055fe"), "raise VERSION, and update both"
