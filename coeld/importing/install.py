@@ -203,6 +203,7 @@ def _import_chat_model(
         options = _with_slices_of(staging.manifest(name), checkpoint, options)
     words = checkpoint.vocabulary(blueprint(checkpoint).shape.vocab)
     before = staging.manifest(name) if options.update and name in staging.names() else None
+    hooks.notify_all(source.entry.notes if source.entry else ())
     hooks.notify_all(chat_warnings(checkpoint, words, name, before))
     if options.budget_bytes:
         size = _size_within(checkpoint, options.budget_bytes, options)

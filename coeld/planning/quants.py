@@ -152,8 +152,9 @@ def is_known(quant: str) -> bool:
 
 
 def _plain_name(quant: str) -> str:
-    """Return the nearest of MIXTURES, or "" if there is none."""
-    name = quant.removeprefix("UD-").removesuffix("_MOE")
+    """Return the nearest of MIXTURES, or "" if there is none. QAD and QAT name how a model was
+    trained for its type."""
+    name = re.sub(r"\A(UD|QAD|QAT)-", "", quant).removesuffix("_MOE")
     stem = re.sub(r"(?<=_K)_(S|M|L|XL)\Z", "", name).replace("Q8_K", "Q8_0")
     candidates = [name, f"{stem}_M", stem] if stem != name else [name]
     if quant.startswith("UD-") and name.endswith("_K_XL"):  # unlike Q3_K_XL, it has no wider head

@@ -37,12 +37,13 @@ ARCHITECTURES = {  # by shape: the architecture, its rotary base, and keys of it
         "attention.scale": 1 / 64, "embedding_scale": 12.0, "residual_scale": 0.22,
         "logit_scale": 6.0,
     }),
+    "LFM2.5-24B-A2B": ("lfm2moe", 1e7, {"expert_gating_func": 2}),
     "LFM2.5-8B-A1B": ("lfm2moe", 5e6, {"expert_gating_func": 2}),
     "Llama-3.2-3B": ("llama", 5e5, {}),
     "OLMoE-1B-7B": ("olmoe", 1e4, {}),
     "Qwen3-30B-A3B": ("qwen3moe", 1e7, {"expert_shared_feed_forward_length": 0}),
     "Qwen3-4B-Instruct-2507": ("qwen3", 5e6, {}),
-    "Qwen3.5-4B": ("qwen35", 1e7, {}),
+    "Qwen3.5-4B": ("qwen35", 1e7, {"nextn_predict_layers": 1}),
     "Qwen3.6-35B-A3B": ("qwen35moe", 1e7, {"nextn_predict_layers": 1}),
     "Qwen3.8-27B": ("qwen35", 1e7, {"nextn_predict_layers": 1}),
     "Qwen4-35B-A3B": ("qwen4exp", 1e7, {"nextn_predict_layers": 1}),
@@ -55,7 +56,8 @@ ARCHITECTURES["SmolLM2-135M"] = ARCHITECTURES["SmolVLM-256M"] = ARCHITECTURES["L
 ARCHITECTURES["Gemma-4-12B"] = ARCHITECTURES["Gemma-4-31B"] = ARCHITECTURES["Gemma-4-26B-A4B"]
 ARCHITECTURES["Gemma-4-E2B"] = ARCHITECTURES["Gemma-4-E4B"] = ARCHITECTURES["Gemma-4-26B-A4B"]
 ARCHITECTURES["Qwen3.5-2B"] = ARCHITECTURES["Qwen3.5-9B"] = ARCHITECTURES["Qwen3.5-4B"]
-FULL_ATTENTION = {  # where a hybrid has its last kind of mixer
+FULL_ATTENTION = {  # where a hybrid has its last kind of mixer, by shape or architecture
+    "LFM2.5-24B-A2B": range(2, 99, 4),
     "gemma4": range(5, 99, 6),
     "lfm2moe": (2, 6, 10, 14, 18, 21),
     "qwen35": range(3, 99, 4),
@@ -195,7 +197,8 @@ class Replica:
             return shape.stored.mixer(layer)
         if self.architecture not in FULL_ATTENTION:
             return Attention(shape.heads, shape.kv_heads, shape.head_dim, 0)
-        full = layer in FULL_ATTENTION[self.architecture] or layer == shape.layers
+        places = FULL_ATTENTION.get(shape.name) or FULL_ATTENTION[self.architecture]
+        full = layer in places or layer == shape.layers
         return shape.mixers[full].mixer
 
     def _mixer(self) -> None:
@@ -384,6 +387,8 @@ class Replica:
         if self._types is None:
             return Type.F32
         if self._layer == self.shape.layers:  # the draft head
+            if self.shape.name.startswith("Qwen3.5") and name != "nextn.eh_proj":
+                return Type.Q6_K if name in ("attn_v", "ffn_down") else Type.Q4_K
             return Type.Q8_0
         return tensor_type(self.shape, self._types, self._layer, name)
 

@@ -13,8 +13,8 @@ from msgspec import convert
 from coeld.importing.sources.hub_reference import HubReference, has_type, parse_reference
 from coeld.store.catalogue_files import entry_name_for, entry_tables
 
-QUANT: Final = re.compile(r"(UD-)?([IT]?Q\d|MXFP4|NVFP4|B?F16|F32)\w{0,12}", re.ASCII)
-"""Matches the type in a GGUF file's name, such as Q4_K_M or UD-IQ2_M."""
+QUANT: Final = re.compile(r"(UD-|QA[DT]-)?([IT]?Q\d|MXFP4|NVFP4|B?F16|F32)\w{0,12}", re.ASCII)
+"""Matches the type in a GGUF file's name, such as Q4_K_M, UD-IQ2_M or QAD-Q4_0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class CatalogueEntry:
     smaller: dict[str, PublishedFile] = field(default_factory=dict)
     """Lists files with fewer bits by their type, for devices that cannot hold the default one."""
     types_source: str = ""
-    """Other types come from this repository and commit, if that of `source` has too few."""
+    """Other types come from this repository and commit, and have no draft head."""
     variant_of: str = ""
     """Names the entry of which this is another type. Only `with_quant` sets it."""
     shape: str = ""
@@ -58,13 +58,15 @@ class CatalogueEntry:
     vision_bytes: int = 0
     """Its vision encoder takes this much disk besides `installed_bytes`; 0 if that is unknown."""
     draft_head_bytes: int = 0
-    """Its GGUF files include a draft head of this size, which `installed_bytes` leaves out."""
+    """The files of `source` include a draft head of this size, besides `installed_bytes`."""
     table_bytes: int = 0
     """Its n-gram table takes this much disk besides `installed_bytes`, and no memory."""
     memory_bytes: int = 0
     """An embedding model or reranker needs this much on the one device that runs it."""
     aliases: tuple[str, ...] = ()
     """Lists Ollama's names for the same model, in lower case."""
+    notes: tuple[str, ...] = ()
+    """These sentences are shown before it is downloaded."""
     never_reasons: bool = False
     """The model does not reason, even if its chat template has the markers for it."""
     sampling: dict[str, float] = field(default_factory=dict)
@@ -97,6 +99,7 @@ class CatalogueEntry:
             download_bytes=file.download_bytes,
             installed_bytes=self.installed_bytes * file.download_bytes // self.download_bytes,
             sha256=file.sha256,
+            draft_head_bytes=0 if self.types_source else self.draft_head_bytes,
             variant_of=self.name,
         )
 

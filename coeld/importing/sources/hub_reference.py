@@ -24,6 +24,8 @@ COMPANION: Final = re.compile(
 )
 """Matches GGUF files that are not the model: vision projectors, importance matrices, draft
 heads, n-gram tables."""
+NO_PREFIX: Final = "(?<!-UD)(?<!-QAD)"
+"""UD-Q4_K_M and QAD-Q4_0 are other files than Q4_K_M and Q4_0."""
 DEFAULT_TAGS: Final = ("Q4_K_M", "MXFP4", "Q4_0", "Q8_0")
 
 
@@ -104,7 +106,7 @@ def select_gguf(reference: HubReference, paths: Iterable[str]) -> list[str]:
 
 def has_type(path: str, quant: str) -> bool:
     """Returns whether `path` is a whole model's GGUF file of exactly this type."""
-    ending = rf"(?<!-UD)[-._]{re.escape(quant)}\.gguf$"
+    ending = rf"{NO_PREFIX}[-._]{re.escape(quant)}\.gguf$"
     return bool(re.search(ending, path, re.IGNORECASE)) and not COMPANION.search(path)
 
 
@@ -115,7 +117,7 @@ def _matching(stems: Iterable[str], selector: str) -> list[str]:
     patterns = (
         f"^{tag}$",
         f"/{tag}$",
-        f"(?<!-UD)[-._]{tag}$",
+        f"{NO_PREFIX}[-._]{tag}$",
         f"(^|[-._/]){tag}([-./]|_MOE|$)",
     )
     for pattern in patterns:

@@ -149,7 +149,7 @@ def assert_alike(planned: ModelDemand, stored: ModelDemand, timed: bool = True) 
 @pytest.mark.slow
 @each_entry
 def test_a_small_file_is_installed_by_name_and_runs(
-    tmp_path, monkeypatch, entry: CatalogueEntry
+    tmp_path, monkeypatch, capsys, entry: CatalogueEntry
 ) -> None:
     reference, store = parse_reference(entry.source), Store(tmp_path / "store")
     (folder := tmp_path / "repository").mkdir()
@@ -170,6 +170,8 @@ def test_a_small_file_is_installed_by_name_and_runs(
         )
     manifest = store.manifest(entry.name)
     assert entry_for(manifest.source) == entry
+    assert bool(manifest.draft_head) == bool(entry.draft_head_bytes)
+    assert {*entry.notes} <= {*capsys.readouterr().err.splitlines()}
     model = OpenModel(manifest, store)
     model.hold_everything()
     logits = logits_of(model, model.text.encode("Plums and pears"), [3, 9])
