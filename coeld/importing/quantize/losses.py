@@ -11,10 +11,13 @@ from coeld.importing.quantize.precision import Precision, plan_import, source_bl
 from coeld.importing.quantize.requantizer import Requantizer, Role
 from coeld.importing.quantize.transcoder import Transcoder
 from coeld.store.onnx_blobs import FLOAT_BITS
-from coeld.store.shape import trunk_matrices
+from coeld.store.shape import RATES, trunk_matrices
 from coeld.store.tile_formats import RUN
 
 KEEP_ALL: Final = "Only --bits 32 --trunk-bits 32 keeps all values, in a much larger model."
+GATES: Final = "the gates of the recurrent layers"
+"""Many quantized files have these few rows as floats. They are listed, but get no warning: their
+input has 8 bits too, and the only way to keep them is a model in float32."""
 
 
 class Loss(NamedTuple):
@@ -38,7 +41,8 @@ def loss_report(
     if precision.bits is not None:
         return
     if isinstance(builder, Transcoder):
-        if any(losses[role] for role in Role if role != Role.TRUNK or not precision.trunk_bits):
+        roles = (role for role in Role if role != Role.TRUNK or not precision.trunk_bits)
+        if any(not loss.what.startswith(GATES) for role in roles for loss in losses[role]):
             yield (
                 "warning: the source's float matrices are rounded, because coeld cannot store them "
                 f"beside quantized ones. {KEEP_ALL}"
@@ -66,6 +70,8 @@ def losses_of(plan: Blueprint, builder: Requantizer | Transcoder, role: Role) ->
                 plan.checkpoint.tensors[source.full_name(prefix)].type or kind
             )
     which = role.value if len(types) == 1 else f"part of {role.value}"
+    if role == Role.TRUNK and _rounds_only_gates(plan, builder):
+        which = GATES
     return [
         Loss(bits, which + (f" (from {', '.join(sorted(names))})" if all(names) else ""))
         for bits, names in types.items()
@@ -73,7 +79,16 @@ def losses_of(plan: Blueprint, builder: Requantizer | Transcoder, role: Role) ->
     ]
 
 
-def _matrices(plan: Blueprint, role: Role) -> Iterator[tuple[TensorSource, str]]:
+def _rounds_only_gates(plan: Blueprint, builder: Requantizer | Transcoder) -> bool:
+    return all(
+        builder.rounded_bits(Role.TRUNK, source.kind(plan.checkpoint, prefix)) == {FLOAT_BITS}
+        for source, prefix in _matrices(plan, Role.TRUNK, without=RATES)
+    )
+
+
+def _matrices(
+    plan: Blueprint, role: Role, without: tuple[str, ...] = ()
+) -> Iterator[tuple[TensorSource, str]]:
     """Yields sources with their layer's prefix. One expert stands for all of its layer."""
     if role == Role.ENDS:
         ends = plan.embedding, plan.head, *plan.output_gates.values()
@@ -81,7 +96,11 @@ def _matrices(plan: Blueprint, role: Role) -> Iterator[tuple[TensorSource, str]]
         return
     for layer, trunk in enumerate(plan.trunk_sources):
         if role == Role.TRUNK:
-            names = (name for name, _n, _k in trunk_matrices(plan.shape, False, layer))
+            names = (
+                name
+                for name, _n, _k in trunk_matrices(plan.shape, False, layer)
+                if name not in without
+            )
             yield from ((source, plan.prefix(layer)) for name in names for source in trunk[name])
         elif plan.experts_of(layer):
             yield from ((plan.expert_sources[0][part], plan.prefix(layer)) for part in PARTS)

@@ -5,12 +5,15 @@ from pathlib import Path
 
 import pytest
 
+from coeld.importing.sources.catalogue import lookup
+from coeld.planning.fit import catalogue_shape
 from coeld.store.staging import Staging
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from lab.models import tiny_hybrids
 from lab.models.memory_checkpoint import gguf_spelling
 from lab.models.quantized import write_granite
+from lab.models.replicas import Replica, Type, small
 from lab.models.small_types import retyped
 from lab.models.tiny_checkpoints import write_folder
 from lab.models.tiny_encoders import write_encoder
@@ -57,6 +60,18 @@ def granite(path: Path, kind: str, **others: str) -> Path:
 def test_a_file_that_keeps_its_values_is_said_to_lose_nothing(add, tiny_gguf: Path) -> None:
     said = add(tiny_gguf)
     assert (rounded(said), "warning" in said) == ({}, False)
+
+
+@pytest.mark.parametrize(
+    ("floats", "what"),
+    [("alpha|beta", "the gates of the recurrent layers"), ("alpha|out", f"part of {TRUNK}")],
+)
+def test_float_gates_alone_get_no_warning(add, tmp_path: Path, floats: str, what: str) -> None:
+    replica = Replica(small(catalogue_shape(lookup("qwen3.6-35b-a3b"))))
+    for name in filter(re.compile(f"ssm_({floats})").search, replica.tensors):
+        replica.tensors[name] = replica.tensors[name][0], Type.F32
+    said = add(replica.write(tmp_path / "m.gguf", hollow=True))
+    assert (rounded(said)[f"{what} (from F32)"], "--bits 32" in said) == (8, TRUNK in what)
 
 
 def test_float_experts_in_a_quantized_file_get_a_warning(add, tmp_path: Path) -> None:
