@@ -129,9 +129,9 @@ class Agent:
     async def _run_parts(self, reporter: StatusReporter, sockets: list[socket.socket]) -> None:
         parts, device = self._parts, self._device
         api, driver = _http_api(parts, reporter), NodeDriver(parts)
-        store, present = Store(device.where.store_dir), parts.node.perception.present
+        library, present = parts.models.library, parts.node.perception.present
         first_install = await asyncio.to_thread(
-            FirstInstall, parts.config, store, parts.installer, present, parts.deliver
+            FirstInstall, parts.config, library, parts.installer, present, parts.deliver
         )
         jobs = {
             "bus": parts.bus.run(),

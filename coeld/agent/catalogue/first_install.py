@@ -17,6 +17,7 @@ from typing import Final
 from coeld import state_files
 from coeld.agent.catalogue.installer import Installation, Installer
 from coeld.agent.support.tasks import wait_at_most
+from coeld.agent.weights.library import Library
 from coeld.errors import CoeldError, ModelError
 from coeld.ids import NodeId
 from coeld.importing.sources.names import name_after
@@ -36,7 +37,7 @@ MEASURE_S: Final = 2.0
 SETTLE_S: Final = 3.0
 """No download starts until the swarm's members have been the same for this long."""
 SETTLE_ALONE_S: Final = 10.0
-"""A lone device with a join token waits this long: others may be booting, or about to merge."""
+"""A lone device with a join token or neighbours waits this long: others may be booting."""
 RETRY_S: Final = 5.0
 """The pause after a failure starts at this, and doubles with each further one."""
 RETRY_MAX_S: Final = 600.0
@@ -62,18 +63,24 @@ class FirstInstall:
     def __init__(
         self,
         config: Config,
-        store: Store,
+        library: Library,
         installer: Installer,
         present: Callable[[], Sequence[DeviceRecord]],
         emit: Callable[[Event], None],
     ) -> None:
-        self._store, self._installer, self._present, self._emit = store, installer, present, emit
-        self._has_token = bool(config.swarm.token or config.swarm.token_file)
+        self._store, self._installer = Store(library.root), installer
+        self._present, self._emit = present, emit
+        swarm = config.swarm
+        self._expects_others = bool(swarm.token or swarm.token_file or swarm.neighbours)
         named = {name: source for source in config.model.install if (name := _name_of(source))}
         self._tasks = [Task(name, source) for name, source in named.items()][:MODELS_MAX]
         self._members: set[NodeId] = set()
         self._settled_at_s = math.inf
         self._published: tuple[Install, ...] = ()
+        self._recorded: set[str] = set()
+        self._recording = asyncio.Lock()
+        # A model can answer, and be removed, before its installation is seen to end.
+        library.before_deletion.append(self._record_done)
 
     async def run(self) -> None:
         """Return when all models are done. The device's record goes on saying so."""
@@ -92,7 +99,8 @@ class FirstInstall:
 
     async def _update(self) -> None:
         for task in self._tasks:
-            if task.state is not InstallState.DONE and is_done(task.name, self._present()):
+            done = task.name in self._recorded or is_done(task.name, self._present())
+            if done and task.state is not InstallState.DONE:
                 await self._finish(task)
             elif task.state is InstallState.FAILED and time.monotonic() >= task.retry_at_s:
                 task.state = InstallState.WAITING
@@ -101,7 +109,7 @@ class FirstInstall:
     def _is_settled(self) -> bool:
         members = {record.origin for record in self._present()}
         if members != self._members:
-            wait_s = SETTLE_ALONE_S if self._has_token and len(members) == 1 else SETTLE_S
+            wait_s = SETTLE_ALONE_S if self._expects_others and len(members) == 1 else SETTLE_S
             self._members, self._settled_at_s = members, time.monotonic() + wait_s
         return time.monotonic() >= self._settled_at_s
 
@@ -164,17 +172,24 @@ class FirstInstall:
         log.info("model.install is done with %s", task.name)
         task.state, task.staged_bytes = InstallState.DONE, 0
         self._publish()
-        try:
-            await asyncio.to_thread(self._record_done, task.name)
-        except (ModelError, OSError) as exc:
-            log.warning("cannot record in the store that %s is done: %s", task.name, exc)
+        await self._record_done(task.name)
         with contextlib.suppress(CoeldError, OSError):  # `coeld model list` shows what is left
             await self._installer.discard_leftovers(task.name)
 
     def _done_names(self) -> list[str]:
         return state_files.read_words(self._store.root / DONE_FILE)
 
-    def _record_done(self, name: str) -> None:
+    async def _record_done(self, name: str) -> None:
+        async with self._recording:
+            if name in self._recorded or all(task.name != name for task in self._tasks):
+                return
+            self._recorded.add(name)
+            try:
+                await asyncio.to_thread(self._write_done, name)
+            except (ModelError, OSError) as exc:
+                log.warning("cannot record in the store that %s is done: %s", name, exc)
+
+    def _write_done(self, name: str) -> None:
         self._store.create()
         names = dict.fromkeys([*self._done_names(), name])
         state_files.write(self._store.root / DONE_FILE, "\n".join(names).encode(), mode=0o644)

@@ -59,6 +59,8 @@ class Library:
         """This holds why a model cannot be listed and, under "", why the store cannot."""
         self.not_deleted: dict[str, str] = {}
         """This holds why a model could not be deleted."""
+        self.before_deletion: list[Callable[[str], Awaitable[None]]] = []
+        """These get a model's name before each attempt to delete it."""
         self._read: dict[str, tuple[int, Installed | None]] = {}
         """This caches each model's time of installation and, unless it is damaged, its entry."""
         self._to_delete: set[str] = set()
@@ -229,6 +231,8 @@ class Library:
 
     async def _delete(self, name: str) -> None:
         """Delete a model. After a failure, or while the store is locked, each scan tries again."""
+        for callback in self.before_deletion:
+            await callback(name)
         store = Store(self.root)
         try:
             owner = store if await asyncio.to_thread(store.changed, name) else Encoders(store)
