@@ -3,9 +3,8 @@
 import secrets
 import string
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import fields
 from functools import partial
 from itertools import groupby
 from typing import Any, Final, NamedTuple, Protocol
@@ -15,8 +14,9 @@ from msgspec.structs import replace
 
 from coeld.engine.core.repetition import RepetitionGuard, requested_count
 from coeld.engine.core.request import EchoRequest, FinishReason, Request
-from coeld.engine.core.sampler import Sampler, Sampling
+from coeld.engine.core.sampler import Sampler
 from coeld.engine.model.batch import RowCount, Usage
+from coeld.engine.serving.sampling_defaults import recommended_for, sampling_of
 from coeld.engine.serving.text.call_mask import CallMask
 from coeld.engine.serving.text.calls import Parsed
 from coeld.engine.serving.text.chat_template import offered, unused_fields
@@ -34,14 +34,13 @@ from coeld.engine.serving.text.schemas import enforceable, enforceable_tool
 from coeld.engine.serving.text.tokenizer import Context, ModelText, Stream
 from coeld.engine.serving.vision.images import Files
 from coeld.errors import BadRequest, CoeldError
-from coeld.store.catalogue_files import makers_sampling
 from coeld.store.shape import REQUANTIZED_BITS, Shape
 from coeld.wire import requests as events
 from coeld.wire.images import OMITTED, without
 from coeld.wire.ipc.events import Payload
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.stats import RequestCounts
-from coeld.wire.requests import USUAL_SAMPLING, GenerationRequest, OutputFormat
+from coeld.wire.requests import GenerationRequest, OutputFormat
 
 LETTERS: Final = string.ascii_letters + string.digits
 ID_LETTERS: Final = 9
@@ -103,7 +102,8 @@ def request_for(
     tokens_max = context.room(prompt.tokens, ask.max_tokens, param)
     text.check(ask.logit_bias, "logit_bias")
     text.check(ask.stop_token_ids, "stop_token_ids")
-    recommended = _recommended(text, ask, prompt.source)
+    reasons = _thoughts(text, ask, prompt.source) is not None
+    recommended = recommended_for(ask, text.manifest, reasons)
     sampler = Sampler(
         sampling_of(_with_all_biases(text, ask), recommended, text.manifest.suppress_tokens),
         prompt.tokens,
@@ -178,31 +178,6 @@ def _end_tokens(text: ModelText, ask: GenerationRequest) -> frozenset[int]:
 def _thoughts(text: ModelText, ask: GenerationRequest, prompt: str) -> Thoughts | None:
     before = prompt.removesuffix(open_reasoning(text, ask, prompt))
     return thoughts_after(before, prefill_of(ask), text.written)
-
-
-def _recommended(text: ModelText, ask: GenerationRequest, prompt: str) -> Mapping[str, float]:
-    """Return the maker's sampling for the mode that the prompt selects. Code that is filled in has
-    to repeat its names, so it gets no presence penalty."""
-    reasons = _thoughts(text, ask, prompt) is not None
-    values = makers_sampling(text.manifest.source, reasons) or text.manifest.sampling
-    return values | {"presence_penalty": 0.0} if ask.fills_middle else values
-
-
-def sampling_of(
-    ask: GenerationRequest, recommended: Mapping[str, float], suppressed: tuple[int, ...] = ()
-) -> Sampling:
-    """Take each option from the field of the same name in the request, else from the model's
-    recommendation, else from USUAL_SAMPLING, else from its default."""
-    defaults = {**USUAL_SAMPLING, **recommended}
-    options: dict[str, Any] = {}
-    for option in fields(Sampling):
-        if (value := getattr(ask, option.name)) is not None:
-            options[option.name] = value
-        elif option.name in defaults:
-            options[option.name] = defaults[option.name]
-    options["top_k"] = int(options["top_k"])  # a manifest stores it as a float
-    options["logit_bias"] = {**ask.logit_bias, **dict.fromkeys(suppressed, float("-inf"))}
-    return Sampling(**options)
 
 
 def _output_format(

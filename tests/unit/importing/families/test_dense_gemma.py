@@ -7,7 +7,7 @@ import pytest
 from msgspec import structs
 
 from coeld.engine.core.sampler import Sampler
-from coeld.engine.serving.answer import sampling_of
+from coeld.engine.serving.sampling_defaults import sampling_of
 from coeld.importing.families import blueprint
 from coeld.importing.formats.gguf_vocabulary import read_vocabulary
 from coeld.importing.formats.hf_folder import HfFolder

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from tokenizers import Tokenizer
 
-from coeld.engine.serving.answer import sampling_of
+from coeld.engine.serving.sampling_defaults import sampling_of
 from coeld.errors import BadModelFile, UnsupportedModel
 from coeld.importing.formats.gguf import GgufFile
 from coeld.importing.formats.gguf_vocabulary import PRE_TOKENIZERS, read_vocabulary

@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.engine.core.sampler import Sampler
-from coeld.engine.serving.answer import request_for, sampling_of
+from coeld.engine.serving.answer import request_for
+from coeld.engine.serving.sampling_defaults import sampling_of
 from coeld.importing.sources.catalogue import catalogue
 from coeld.store.catalogue_files import makers_sampling
 from coeld.store.store import Store

@@ -5,8 +5,9 @@ from random import Random
 import numpy as np
 import pytest
 
-from coeld.engine.serving.answer import request_for, sampling_of
+from coeld.engine.serving.answer import request_for
 from coeld.engine.serving.bench.measure import logits_of
+from coeld.engine.serving.sampling_defaults import sampling_of
 from coeld.engine.serving.text.prompts import prompt_of
 from coeld.errors import BadRequest
 from coeld.store.store import Store
