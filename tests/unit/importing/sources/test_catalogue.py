@@ -64,8 +64,8 @@ def test_the_folder_of_the_repository_is_the_one_that_is_packaged() -> None:
     assert (ROOT / "coeld" / "catalogue").resolve() == ROOT / "models"
 
 
-def test_an_unknown_model_is_answered_with_the_known_ones() -> None:
-    with pytest.raises(UnknownModel, match=r"'gpt-5'.*smollm2-135m-instruct.*hf:.*file\.gguf"):
+def test_an_unknown_model_is_answered_with_where_to_find_one() -> None:
+    with pytest.raises(UnknownModel, match=r"'gpt-5'.*coeld model list.*hf:.*file\.gguf"):
         resolve("gpt-5")
 
 
