@@ -181,3 +181,14 @@ def test_a_conversation_with_trained_models_outlasts_the_desktop(
         status = board.status()
         assert status["weights"]["fetched_bytes"] == copied["fetched_bytes"]
         assert [each["relapses"] for each in status["node"]["members"]] == [0, 0]
+
+        story = [{"role": "user", "content": "Tell a story."}]
+        request = {"model": "house", "messages": story, "temperature": 0, "max_tokens": 48}
+        text = client.chat.completions.create(**request).choices[0].message.content
+        stream = client.chat.completions.create(**request, stream=True)
+        chunks = [next(each for each in stream if each.choices[0].delta.content)]
+        desktop.kill()
+        assert ask("Russia", "Moscow") == SMOL
+        chunks += stream
+        assert "".join(each.choices[0].delta.content or "" for each in chunks) == text
+        assert chunks[-1].x_coeld["answered_by_model"] == GRANITE

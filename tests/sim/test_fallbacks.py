@@ -115,6 +115,18 @@ def test_a_week_of_nightly_sleep_leaves_no_mark() -> None:
     assert [node.perception.me.relapses.count for node in world.nodes()] == [0, 0]
 
 
+def test_the_idle_time_counts_from_the_last_request_for_the_alias() -> None:
+    world = house(idle_s=60)
+    for _ in range(3):
+        world.ask("house")
+        world.run(30)
+    world.crash(world.all[1])
+    world.run(20)
+    assert world.open_models() == {"small"}
+    world.run(20)
+    assert world.open_models() == set()
+
+
 @pytest.mark.parametrize("idle_s", [0, 60])
 def test_unloading_closes_all_targets_until_the_next_request(idle_s: float) -> None:
     world = house(idle_s=idle_s)

@@ -79,8 +79,8 @@ class Fallbacks:
         models: Models,
         records: Sequence[DeviceRecord],
         now: float,
-    ) -> list[str]:
-        """Return the models that have just ceased to be the best target of an active alias."""
+    ) -> list[tuple[str, str]]:
+        """Return the old and the new best target of each active alias for which it has changed."""
         self.aliases = {name: each for name, each in aliases.items() if name not in models}
         self.default_alias = _default_alias(self.aliases, store)
         self._active = {name: on for name, on in self._active.items() if name in self.aliases}
@@ -90,7 +90,7 @@ class Fallbacks:
         self._speeds_on_small = self._predict_on_small(targets, small_devices(able) or able)
         self._follow_losses(records[1:], now)
         before, self._best = self._best, {name: self.ranked(name)[0] for name in self._actives()}
-        return [old for name, old in before.items() if self._best.get(name, old) != old]
+        return [(old, new) for n, old in before.items() if (new := self._best.get(n, old)) != old]
 
     def set_active(self, alias: str, is_active: bool) -> None:
         self._active[alias] = is_active

@@ -190,8 +190,10 @@ class Residency:
         assert self.store is not None
         others, aliases = records[1:], self.table.fallback_aliases
         self.models = self._models(records)
-        for name in self.fallbacks.step(aliases, self.store, self.models, records, now):
-            self.uses.get(name, Use()).release()
+        for old, new in self.fallbacks.step(aliases, self.store, self.models, records, now):
+            former, successor = self.uses.get(old, Use()), self.uses.setdefault(new, Use())
+            successor.used_at = max(successor.used_at, former.used_at)  # for the idle time
+            former.release()
         idle = [name for name, at in self._idle_at().items() if now >= at]
         for name in (*self._orders.step(others, now), *idle):
             self.take(UnloadRequested(name, default_too=True), now)
