@@ -11,7 +11,9 @@ import shlex
 import shutil
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from sysconfig import get_config_var
 from typing import Any
@@ -23,6 +25,8 @@ from setuptools.command.build_ext import build_ext
 COMPILING = {"bdist_wheel", "build_ext", "dist_info", "editable_wheel"}
 """Commands that compile, or are run for those that do."""
 OBJECTS = Path(os.environ.get("COELD_BUILD_CACHE") or "build/objects")
+KEPT_S = 24 * 3600
+"""An object stays this long after its last use: another clone may be about to link it."""
 VARIANTS = {
     "vnni": {"avx512_vnni", "avx512vl"},
     "avx512": {"avx512vl"},
@@ -71,13 +75,16 @@ def compile_cached(command: list[str], source: str) -> str:
     target = folder / f"{hashlib.sha256(output('-E', '-P', source)).hexdigest()}.o"
     if not target.exists():
         folder.mkdir(parents=True, exist_ok=True)
-        for outdated in folder.glob("*.o"):
-            outdated.unlink(missing_ok=True)
+        for other in folder.glob("*.o"):
+            with suppress(FileNotFoundError):
+                if time.time() - other.stat().st_mtime > KEPT_S:
+                    other.unlink()
         partial = folder / f"{os.getpid()}.partial"
         output("-c", source, "-o", str(partial))
         with partial.open("rb") as file:
             os.fsync(file.fileno())
         partial.replace(target)
+    target.touch()
     return str(target)
 
 
