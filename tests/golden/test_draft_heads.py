@@ -185,13 +185,17 @@ def test_ranks_hold_their_parts_of_the_head_and_give_the_logits_of_one_device(
 
 def test_penalties_keep_drafts_and_the_text_in_a_group_and_in_a_batch(devices, store) -> None:
     def answers(asked: Device, *penalties: dict) -> list[Request]:
-        samplers = (Sampler(Sampling(1.0, top_k=2, seed=1, **each), PROMPT) for each in penalties)
+        samplers = [Sampler(Sampling(**each), PROMPT) for each in penalties]
+        vocab = asked.model.manifest.shape.vocab
+        for each in samplers:
+            for token in range(0, vocab, 2):  # as late in an answer
+                each.replay(token, vocab)
         requests = [asked.submit(60, PROMPT, sampler=each) for each in samplers]
         asked.finish()
         return requests
 
     *group, alone = devices(store)
-    penalties = {}, {"presence_penalty": 0.3}, {"repetition_penalty": 1.05}
+    penalties = {}, {"presence_penalty": 0.5}, {"repetition_penalty": 1.3}
     expected = [each.tokens for each in answers(alone, *penalties)]
     leader = rigged(routed(group, ROUTES["three ranks"]), expected[1], 0.9)
     (request,) = answers(leader, penalties[1])
