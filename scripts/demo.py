@@ -1,4 +1,4 @@
-"""The demo: an encrypted swarm on loopback takes Granite through the four stages of CoEL.
+"""The demo: an encrypted swarm on loopback takes a model through the four stages of CoEL.
 
 Every device gets a memory budget that cannot hold the whole model; all but one can. With two
 devices the survivor alone cannot hold it, so there the killed device is started again at once and
@@ -19,6 +19,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from coeld.engine.model.verification import ROUNDING
+from coeld.engine.serving.pruning.pruner import store_schedules
 from coeld.store.store import Store
 from coeld.swarm.deployment.triggers import GRACE_S
 from coeld.ui import cli
@@ -29,20 +31,21 @@ from coeld.wire.ipc.backend import BackendStatus
 from lab.daemons.driver import (
     ANSWER_TOKENS,
     COELD,
-    GRANITE,
     ORGANISE_S_MAX,
     ROOT,
     Device,
     Failed,
     check_swarm,
+    divided_swarm,
     drain,
-    granite_swarm,
     print_now,
     request,
     stop,
     stream,
     wait_settled,
 )
+from lab.models import small_moe
+from scripts import demo_model
 
 LETTER = Path(__file__).with_name("demo_letter.txt")
 QUESTION = "When and why is it closed?"
@@ -136,7 +139,7 @@ def ask(
     text = prompt or f"{QUESTION}\n\n{LETTER.read_text(encoding='utf-8')}"
     ours = {"kl_budget": kl_budget}
     pieces, usage, wrapper = list[str](), dict[str, Any](), WordWrapper(COLUMNS)
-    for chunk in stream(device.socket, text, tokens, model=GRANITE, x_coeld=ours):
+    for chunk in stream(device.socket, text, tokens, model=device.model, x_coeld=ours):
         usage = chunk.get("usage") or usage
         if piece := "".join(each["delta"].get("content") or "" for each in chunk["choices"]):
             pieces.append(piece)
@@ -158,7 +161,36 @@ def prepare(arguments: argparse.Namespace) -> list[Device]:
     for earlier in folder.glob("device-*"):
         stop_kept(Device(0, earlier))
         shutil.rmtree(earlier)
-    return granite_swarm(folder, count, max(1, (os.cpu_count() or 1) // count), arguments.backend)
+    threads = max(1, (os.cpu_count() or 1) // count)
+    if not arguments.offline:
+        return divided_swarm(folder, count, threads, arguments.backend)
+    say(demo_model.ABOUT)
+    demo_model.install_offline_model(store := Store(folder / "offline-store"))
+    os.environ["COELD_STORE"] = str(store.root)
+    devices = divided_swarm(folder, count, threads, arguments.backend, small_moe.NAME)
+    model = store.manifest(small_moe.NAME).hash
+    for device in devices:
+        store_schedules(device.state / "pruning", model, (demo_model.SCHEDULE,))
+    return devices
+
+
+def show_expert(device: Device) -> None:
+    """Name an expert's file and its owner, and compare the kernels with ONNX Runtime on it."""
+    store, node = Store(Path(os.environ["COELD_STORE"])), device.status()["node"]
+    manifest, shares = store.manifest(device.model), node["routes"]["primary"]
+    owner = next(each for each in node["members"] if each["node"] in shares)
+    layer, lot, _ = shares[owner["node"]][0]
+    expert = manifest.experts[layer][lot]
+    path = store.blob_path(expert)
+    say(
+        f"Each expert, or slice of one, is an int8 ONNX file. {owner['name']} owns this one of "
+        f"layer {layer}, in {os.path.relpath(path.parent)}:"
+    )
+    print_now(f"  {path.name}")
+    error = demo_model.error_of_kernels(store, manifest.shape, expert)
+    say(f"Plain ONNX Runtime ran it on random rows. coeld's kernels differ by {error:.4%}.")
+    if not error <= ROUNDING:
+        raise Failed("that is more than rounding to int8 explains")
 
 
 def check_onnxruntime(devices: list[Device], undisturbed: Answer, interrupted: Answer) -> None:
@@ -167,7 +199,7 @@ def check_onnxruntime(devices: list[Device], undisturbed: Answer, interrupted: A
     for device in devices:
         backend = device.status()["engine"]["backend"]
         say(f"{device.name} computes with {BackendStatus(**backend).describe()}.")
-    shape = Store(Path(os.environ["COELD_STORE"])).manifest(GRANITE).shape
+    shape = Store(Path(os.environ["COELD_STORE"])).manifest(devices[0].model).shape
     usage = undisturbed.usage
     prompt = usage["prompt_tokens"] - usage["prompt_tokens_details"]["cached_tokens"]
     needed = shape.top_k * (
@@ -194,7 +226,8 @@ def play(devices: list[Device], arguments: argparse.Namespace) -> None:
     stage("2. Deployment: they bid for the model")
     coeld(first, "auction")
 
-    stage("3. Compression: a prompt is read exactly, and then pruned")
+    stage("3. Compression: experts have 8 bits, and a prompt can be pruned")
+    show_expert(first)
     if not arguments.prompt:
         say(f'The prompt asks "{QUESTION}" about a letter from a library.')
     exact = ask(first, arguments.prompt)
@@ -284,7 +317,10 @@ def keep(devices: list[Device], victim: Device) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/demo", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/demo", description=__doc__, allow_abbrev=False)
+    model = parser.add_mutually_exclusive_group()
+    model.add_argument("--offline", action="store_true", help="make a small random model")
+    model.add_argument("--granite", action="store_true", help="fail if Granite cannot be had")
     parser.add_argument("--devices", type=int, default=3, choices=range(2, 9), metavar="2-8")
     parser.add_argument("--prompt", help=f"ask this, and not about {LETTER.name}")
     parser.add_argument("--backend", choices=("native", "onnxruntime"), default="native")

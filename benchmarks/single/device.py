@@ -73,7 +73,7 @@ def last_usage(device: Device, then: Any = None) -> tuple[dict[str, Any], float]
 
 def three_devices(folder: Path, repeats: int) -> None:
     command = "benchmarks/run device"
-    devices = driver.granite_swarm(folder, 3, threads=1)
+    devices = driver.divided_swarm(folder, 3, threads=1)
     started = time.monotonic()
     try:
         for device in devices:

@@ -310,12 +310,14 @@ def new_key() -> swarm_key.SwarmKey:
     return swarm_key.SwarmKey("demo", swarm_key.new_key())
 
 
-def granite_swarm(folder: Path, count: int, threads: int, backend: str = "native") -> list[Device]:
-    """Configured, encrypted devices, none of which can hold Granite alone."""
-    key, ports, size = new_key(), free_ports(count), budget_mb(count, GRANITE, backend)
+def divided_swarm(
+    folder: Path, count: int, threads: int, backend: str = "native", model: str = GRANITE
+) -> list[Device]:
+    """Configured, encrypted devices, none of which can hold the model alone."""
+    key, ports, size = new_key(), free_ports(count), budget_mb(count, model, backend)
     numbers = range(1, count + 1)
     devices = [
-        Device(n, folder / f"device-{n}", model=GRANITE, key=key, backend=backend) for n in numbers
+        Device(n, folder / f"device-{n}", model=model, key=key, backend=backend) for n in numbers
     ]
     for device, port in zip(devices, ports, strict=True):
         device.configure(port, ports[0], size, threads)

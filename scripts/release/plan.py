@@ -87,7 +87,8 @@ ARM_BOARD = script(
     disk_gb=6,
 )
 HOMES = script("homes", "scripts/homes", 30, "image", inputs=FAULTS, root=True)
-ONNXRUNTIME = script("onnxruntime", "scripts/demo --backend onnxruntime", 20)
+ONNXRUNTIME = script("onnxruntime", "scripts/demo --granite --backend onnxruntime", 20)
+OFFLINE = script("offline", "scripts/demo --offline", 10)
 TIMING = suite("timing", "tests", 60, marks="timing")
 FAULT_TABLE = script("faults", "scripts/faults", 60, inputs=FAULTS, packages="mosquitto", root=True)
 REHEARSAL = script(
@@ -99,7 +100,7 @@ PHASES = [
     [[REHEARSAL]],  # before the other steps take disk space
     [[PACKAGE], [IMAGE], [API]],  # a test of the API needs 12 GB of free memory
     [[SOAK], [TESTS], [SWARMS], [INSTALLED], [NETLAB, PARITY], [ARM_BOARD]],
-    [[HOMES], [ONNXRUNTIME]],
+    [[HOMES], [ONNXRUNTIME, OFFLINE]],
     [[FAULT_TABLE]],
     [[TIMING]],
 ]

@@ -64,7 +64,7 @@ def start(devices: list[Device]) -> None:
 
 @pytest.fixture
 def devices(granite_store, tmp_path):
-    devices = driver.granite_swarm(tmp_path, 3, threads=1)
+    devices = driver.divided_swarm(tmp_path, 3, threads=1)
     for device in devices:
         device.set(engine=DEPLOYED)
     yield devices

@@ -35,7 +35,7 @@ def test_the_answer_is_the_same_through_a_kill(tmp_path: Path, monkeypatch) -> N
     manifest = store.manifest(driver.GRANITE)
     assert quantization(manifest).startswith("IQ3")
     assert sum(blob.bytes for blob in manifest.blobs()) <= 1.05 * file.stat().st_size
-    devices = driver.granite_swarm(tmp_path, 3, threads=1)
+    devices = driver.divided_swarm(tmp_path, 3, threads=1)
     try:
         for device in devices:
             device.start()

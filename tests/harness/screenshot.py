@@ -25,7 +25,7 @@ def main() -> None:
         sys.exit("Chromium is not installed: apt install chromium")
     driver.install(driver.GRANITE)
     with tempfile.TemporaryDirectory() as folder:
-        devices = driver.granite_swarm(Path(folder), len(NAMES), threads=1)
+        devices = driver.divided_swarm(Path(folder), len(NAMES), threads=1)
         (port,) = driver.free_ports(1)
         for device, name in zip(devices, NAMES, strict=True):
             device.set(device={"name": name})
