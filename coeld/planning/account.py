@@ -14,7 +14,6 @@ from coeld.planning.fleet import Machine
 from coeld.swarm.deployment.cost import (
     CANDIDATES_BYTES,
     PERMILLE,
-    PRELOAD_PERCENT,
     CostModel,
     layer_work_ns,
     miss_permille,
@@ -26,10 +25,6 @@ CALLS: Final = "calls to pipeline stages"
 ALL_REDUCES: Final = "all-reduces"
 RANK_REQUESTS: Final = "requests to ranks, logits"
 NETWORK: Final = CALLS, ALL_REDUCES, RANK_REQUESTS
-PRELOADING: Final = "loading during all-reduces"
-PRELOADING_SOURCE: Final = (
-    "measured on x86, like the work of an all-reduce; coeld bench --swarm shows a device's own gain"
-)
 DISK: Final = "experts from disk"
 MISSES_ASSUMED: Final = (
     "x² in this table, as measured with Granite's 32 experts, and x⁵ at the top of the range, as "
@@ -78,7 +73,6 @@ class Account:
             self._table(),
             self._calls(),
             self._all_reduces(),
-            self._preloading(),
             self._rank_requests(),
         )
         return tuple(part for part in parts if part.us)
@@ -207,10 +201,6 @@ class Account:
                 f"{wire_us} for {len(nodes) - 1} × {row_bytes:,} bytes)"
             )
         return self._network_part(ALL_REDUCES, self.cost.all_reduces, " + ".join(terms))
-
-    def _preloading(self) -> TimeRow:
-        arithmetic = f"saves {PRELOAD_PERCENT} % of the time to read what is loaded"
-        return TimeRow(PRELOADING, -(-self.cost.preloading // 1000), arithmetic, PRELOADING_SOURCE)
 
     def _rank_requests(self) -> TimeRow:
         arithmetic = (

@@ -28,8 +28,9 @@ that are normed afterwards have finer steps."""
 SCORE_PERCENT: Final = {16: 270, 8: 92}
 """By the KV cache's bits, 100 multiply-adds in attention cost as much as this many with weights.
 These are estimates for a Cortex-A76 (benchmarks/README.md)."""
-DRAFT_VOCABULARY_MIN: Final = 32_768
-"""A draft head reads at least this many rows of the LM head (coeld.engine.core.drafter)."""
+DRAFT_VOCABULARY_MIN: Final = 98_304
+"""A draft head reads at least this many rows of the LM head (coeld.engine.core.drafter). In
+Qwen3.6's vocabulary they cover 99.9 % of English; many other languages need twice as many."""
 STATES_PER_REQUEST: Final = 2
 """Recurrent layers keep the live state and its latest checkpoint."""
 ENGINE_BYTES: Final = 60_000_000

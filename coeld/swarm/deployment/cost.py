@@ -18,8 +18,8 @@ there and back. Such work is counted in `Device.cut_us`, the processor time to s
 
 **A tensor-parallel layer** waits twice for its busiest rank, in attention and in the experts, and
 each time for an all-reduce: half a round trip, some work, and one vector for every peer. In
-decode the ranks load the next weights meanwhile, as far as these are known. In prefill every rank
-also works on all sums of each token, and waits for the all-gather.
+prefill every rank also works on all sums of each token, and waits for the all-gather. Loading the
+next weights meanwhile gets no credit: its gain depends on the caches, and was seen only on x86.
 
 **The head** is divided among the ranks of the last stage if the coordinator leads it.
 
@@ -59,10 +59,6 @@ ALL_REDUCE_PERCENT: Final = 9
 """The work of an all-reduce takes this part of `Device.cut_us`, before any peer is counted."""
 PEER_PERCENT: Final = 3
 """Each peer adds this part of `Device.cut_us` to the work of an all-reduce."""
-PRELOAD_PERCENT: Final = 40
-"""Weights that were loaded during an all-reduce save this part of the time to read them."""
-PRELOAD_NS_MAX: Final = 250_000
-"""That was measured with waits of this length. In longer ones the caches may be full."""
 PACKET_BYTES: Final = 1448
 LOSS_PERMILLE: Final = 2
 """Links that are too slow for a group are assumed to lose this share of their packets."""
@@ -104,8 +100,6 @@ class Cost(NamedTuple):
     all_reduces: int = 0
     replies: int = 0
     """This covers a leader's request to the other ranks, and their replies."""
-    preloading: int = 0
-    """This is negative: what loading weights during all-reduces saves of the first three."""
     table: int = 0
 
 
@@ -311,7 +305,6 @@ class CostModel:
         return computing._replace(
             all_reduces=all_reduces_ns + self._preempted_ns(nodes, sum(computing)),
             replies=self._rank_requests_ns(nodes),
-            preloading=-self._preloading_ns(nodes, layers, computing) if rows == 1 else 0,
         )
 
     # ---- the computing of one layer --------------------------------------------------------
@@ -466,16 +459,6 @@ class CostModel:
         slices outlast a layer, so the other ranks cannot work ahead."""
         paces = (self.devices[node].pace for node in nodes)
         return computing_ns * sum(100 - pace.percent for pace in paces if pace.busy) // 100
-
-    def _preloading_ns(self, nodes: Sequence[NodeId], layers: int, computing: Cost) -> int:
-        """Return what a token saves. While one all-reduce travels, the ranks load the mixer; during
-        the other the router, and the experts if every token uses all."""
-        one = self.all_reduce(nodes)
-        waits_ns = layers * min(PRELOAD_NS_MAX, one.latency + one.wire)
-        fixed_ns = layers * layer_work_ns(max(self.devices[node].cut_us for node in nodes))
-        dense = self.demand.used == self.demand.experts
-        known_ns = computing.attention, computing.trunk - fixed_ns + dense * computing.experts
-        return sum(min(waits_ns, ns) for ns in known_ns) * PRELOAD_PERCENT // 100
 
     def _rank_requests_ns(self, nodes: Sequence[NodeId]) -> int:
         """The first rank sends a request to each other one, and waits for the slowest reply."""

@@ -93,22 +93,6 @@ def test_an_all_reduce_takes_half_a_round_trip_and_more_work_and_bytes_with_ever
     assert (four.latency, four.wire) == pytest.approx((two.latency, 3 * two.wire), abs=3)
 
 
-@pytest.mark.parametrize(
-    ("used", "attention_bytes", "link", "loading_ns"),
-    [
-        pytest.param(2, 80_000, LAN, 10_000, id="all of a small mixer"),
-        pytest.param(2, 4 * 10**6, LAN, 165_127, id="as long as the wait"),
-        pytest.param(8, 4 * 10**6, LAN, 2 * 165_127, id="a dense model's experts too"),
-        pytest.param(2, 4 * 10**6, FleetLink(3000, 11), 250_000, id="until the caches are full"),
-    ],
-)
-def test_decode_loads_what_is_known_while_it_waits(used, attention_bytes, link, loading_ns) -> None:
-    found = model([4000] * 2, 8, used, link, attention_bytes=attention_bytes, shards=2)
-    assert found.stage(group(0, 4, 8)).preloading == -(LAYERS * loading_ns * 40 // 100)
-    assert found.stage(group(0, 4, 8), CHUNK_TOKENS).preloading == 0
-    assert found.stage(group(0, 8)).preloading == 0
-
-
 def test_an_all_reduce_over_wifi_also_waits_for_the_lost_packets_of_every_pair() -> None:
     found = model([4000] * 4, 1, 1, FleetLink(4000, 30))
     two, four = (found.all_reduce(nodes).latency - 2_000_000 for nodes in ("01", "0123"))
