@@ -43,3 +43,10 @@ def test_every_route_and_command_has_a_step(folder: Path, outcomes: dict[str, Ou
     steps = {" ".join(step.split()[:2]) for step in outcomes}
     assert {*routes, *(f"coeld {command}" for command in COMMANDS)} <= steps
     assert {*V1_ROUTES} <= {step.split("/")[1] for step in steps if "/" in step}
+
+
+def test_the_comparison_finds_what_one_release_lost_of_the_other() -> None:
+    assert {*recordings.unlisted_losses(recordings.load("0.4.0"))} >= {
+        ("0.3.0", "POST /completions (only a prompt)", "choices: list"),
+        ("0.3.0", "POST /v1/completions (budget)", "status 200, now 400"),
+    }

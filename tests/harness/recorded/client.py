@@ -21,6 +21,7 @@ from tests.harness.json_keys import keys_of
 
 TAGS = ".object", ".type", ".role", ".error.code"
 """Programs branch on the values of these keys."""
+TOKEN_AS_KEY = re.compile(r"(?s)(?<=\.logprobs\.top_logprobs\[\]\.).*(?=: )")
 
 Runner = Callable[[list[str], str], tuple[int, str]]
 """Runs `coeld` with these words and this input, and returns its exit code and its output."""
@@ -126,4 +127,4 @@ def _marks(text: str) -> Iterator[str]:
 
 
 def _keys(value: Any) -> set[str]:
-    return keys_of(value, tags=TAGS)
+    return {TOKEN_AS_KEY.sub("*", key) for key in keys_of(value, tags=TAGS)}

@@ -73,7 +73,8 @@ def _completions(client: RecordingClient) -> None:
     client.generate("/completions", unnamed, "no model")
     client.post("/completions", unnamed | scored, "no model, echo")
     client.post("/completions", unnamed | {"n": 2}, "no model, n")
-    client.generate("/completions", unnamed | {"prompt": [70, "a"]}, "mixed prompt")
+    mixed = {"prompt": [70, " Once upon a"], "ignore_eos": True}
+    client.generate("/completions", unnamed | mixed, "mixed prompt")
 
 
 def _responses(client: RecordingClient) -> None:

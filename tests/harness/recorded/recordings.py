@@ -17,6 +17,8 @@ from tests.harness.recorded.programs import run_programs
 RELEASES = {"0.3.0": "2bc6aa98", "0.4.0": "6859a38e"}
 PROMISES = ROOT / "tests/promises"
 STEPS = Path(__file__).with_name("programs.py"), Path(__file__).with_name("owner.py")
+VARYING = re.compile(r"\(state\)|^coeld (model list|bench) .*--json")
+"""These replies depend on the machine, so a value may be null, and a list empty."""
 
 Loss = tuple[str, str, str]
 """Holds a release, a step, and what its reply has lost."""
@@ -78,7 +80,7 @@ def _lost(step: str, then: Outcome, now: Outcome) -> list[str]:
     found = {*now.keys}
     if then.is_unknown:
         return []
-    if step.endswith("(state)") and not now.failed:
+    if VARYING.search(step) and not now.failed:
         empty = tuple(_empty_containers(found))
         return [key for key in missing(then.keys, found) if not key.startswith(empty)]
     if then.failed and not now.failed and "(refused" not in step:
