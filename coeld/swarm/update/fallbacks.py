@@ -26,7 +26,7 @@ STEADY_S: Final = 300.0
 loss or a return."""
 
 
-class Speed(Protocol):
+class SpeedEstimate(Protocol):
     """See coeld.swarm.deployment.target_speeds."""
 
     @property
@@ -36,7 +36,7 @@ class Speed(Protocol):
     def is_usable(self) -> bool: ...
 
 
-Predictor = Callable[[Models, Sequence[DeviceRecord]], Mapping[str, Speed]]
+Predictor = Callable[[Models, Sequence[DeviceRecord]], Mapping[str, SpeedEstimate]]
 
 
 @dataclass(slots=True)
@@ -65,8 +65,8 @@ class Fallbacks:
         self.due = NEVER
         self._active: dict[str, bool] = {}
         self._best: dict[str, str] = {}
-        self._speeds: Mapping[str, Speed] = {}
-        self._speeds_on_small: Mapping[str, Speed] = {}
+        self._speeds: Mapping[str, SpeedEstimate] = {}
+        self._speeds_on_small: Mapping[str, SpeedEstimate] = {}
         self._histories: dict[str, _History] = {}
         self._postponed_until: dict[tuple[NodeId, str], float] = {}
         """Holds what other devices have postponed. It outlasts their presence, because the device
@@ -189,5 +189,5 @@ def _running(records: Sequence[DeviceRecord]) -> Sequence[DeviceRecord]:
     return [r for r in sound if r.data_port and not r.sparing] or records
 
 
-def _is_usable(speeds: Mapping[str, Speed], name: str) -> bool:
+def _is_usable(speeds: Mapping[str, SpeedEstimate], name: str) -> bool:
     return name in speeds and speeds[name].is_usable
