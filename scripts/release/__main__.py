@@ -28,7 +28,8 @@ from scripts.release.step import Step
 
 FOLDER = Path("build/release-check", sized("", "full"))
 STEPS = {step.name: step for phase in PHASES for lane in phase for step in lane}
-RECORDING = "-v -o tmp_path_retention_policy=failed -p scripts.release.recorder --record="
+KEEP_FAILED = f"-o tmp_path_retention_policy=failed -o tmp_path_retention_count={len(STEPS)}"
+RECORDING = f"-v {KEEP_FAILED} -p scripts.release.recorder --record="
 NO_TESTS_RAN = 5
 REPORT_S = 60
 
