@@ -10,8 +10,8 @@ import pytest
 
 from lab.installing.machine import CACHE, ROOT
 
-PREVIOUS = "2bc6aa98"
-"""This is the release before the present one, 0.3.0."""
+PREVIOUS = "6859a38e"
+"""This is the release before the present one, 0.4.0."""
 SOURCES = CACHE / "releases"
 
 
