@@ -18,11 +18,14 @@ from coeld.host.sensors import Sensors
 from coeld.host.small_files import text
 from coeld.settings.config import Config
 from coeld.settings.network import is_loopback
+from coeld.sizing.context import CACHE_SHARE
 from coeld.store.store import Store
 from coeld.trust import ciphers
 from coeld.wire.status import Check
 from coeld.wire.status_host import SensorsStatus
 
+GPU_ROOM_MIN: Final = 2 / 3
+"""This part of the weights' size holds a third of them, since K-quants double on a GPU."""
 SWAPPED_BYTES: Final = 50_000_000
 """If more of the engine is swapped out, it is the model, which is then read for each token."""
 ALLOW_LOCKING: Final = (
@@ -62,9 +65,7 @@ def without_daemon(config: Config, store: Store) -> Iterator[Check]:
     """Checks the machine directly, when no daemon reports on it."""
     sensors = Sensors(config.memory.budget_mb, config.device.battery_percent, store.root)
     sensors.sample()
-    status = sensors.status()
-    yield from machine(status)
-    yield from suggest_gpu(config, status)
+    yield from machine(sensors.status())
 
 
 def suggest_kv_bits(used: int, automatic: int) -> Iterator[Check]:
@@ -78,9 +79,15 @@ def suggest_kv_bits(used: int, automatic: int) -> Iterator[Check]:
         yield Check("suggestion", f'{why}: write `kv_cache_bits = "auto"` under [engine]')
 
 
-def suggest_gpu(config: Config, sensors: SensorsStatus) -> Iterator[Check]:
-    """Nothing is wrong without it, so this is no advice that fails the check."""
-    if sensors.gpus and config.engine.gpu == "off":
+def suggest_gpu(config: Config, sensors: SensorsStatus, weights_bytes: int) -> Iterator[Check]:
+    """Suggest a GPU that has room for copies of this device's weights: converting experts for each
+    batch can cost more than their product. This is no advice that fails the check."""
+    memory = sensors.memory
+    shared = memory.available_bytes - CACHE_SHARE * memory.total_bytes
+    rooms = [
+        shared if gpu.memory_free_bytes is None else gpu.memory_free_bytes for gpu in sensors.gpus
+    ]
+    if config.engine.gpu == "off" and 0 < GPU_ROOM_MIN * weights_bytes <= max(rooms, default=0):
         yield Check(
             "suggestion",
             "the GPU may read prompts faster, though answers then differ slightly: "

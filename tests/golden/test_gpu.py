@@ -1,5 +1,6 @@
 """The real WebGPU provider, on SwiftShader. Its sessions forbid fallback to the CPU provider."""
 
+import itertools
 import json
 import resource
 import signal
@@ -17,8 +18,9 @@ import pytest
 from coeld.engine.model import native
 from coeld.engine.model.batch import RowCount
 from coeld.engine.model.ort import accelerator, executor, units
+from coeld.engine.model.ort.calibration import GpuCalibration
 from coeld.engine.model.ort.client import Client
-from coeld.engine.model.ort.providers import WEBGPU
+from coeld.engine.model.ort.providers import CPU, WEBGPU
 from coeld.engine.serving.bench.gpu import force_gpu
 from coeld.engine.serving.bench.measure import compare, logits_of
 from coeld.engine.serving.open_model import OpenModel
@@ -147,6 +149,24 @@ def test_auto_declines_a_slow_adapter_and_keeps_the_bits_of_the_cpu(moe, cpu) ->
     assert (model.gpu.status.state, model.gpu.status.provider) == ("declined", "WebGPU")
     until(lambda: {*psutil.Process().children()} <= {*children})
     assert np.array_equal(logits(model), logits(cpu.model))
+
+
+@pytest.mark.parametrize(
+    ("conversion_s", "room_bytes", "is_used"), [(60, 1, False), (60, 0, True), (0, 1, True)]
+)
+def test_auto_converts_weights_for_one_batch_only_if_that_costs_less_than_their_product(
+    moe, monkeypatch, conversion_s, room_bytes, is_used
+) -> None:
+    """This GPU seems to take no time. A room of 0 sets no limit."""
+    monkeypatch.setattr(GpuCalibration, "_best_us", lambda *args: 1 if args[-1] else 1000)
+    clock = itertools.count(step=conversion_s)
+    monkeypatch.setattr("coeld.engine.model.ort.executor.perf_counter", clock.__next__)
+    model = opened(*moe)
+    with closing(model.gpu):
+        model.gpu.providers = [CPU]
+        model.use_gpu("auto", room_bytes)
+        logits(model)
+        assert (model.gpu.status.state, model.gpu.traffic.runs > 0) == ("active", is_used)
 
 
 def test_the_gpu_agrees_with_the_avx2_kernels_too(moe, request) -> None:

@@ -15,6 +15,7 @@ from msgspec import to_builtins
 
 import coeld
 from coeld import state_files
+from coeld.agent.api.monitoring.members import held_bytes
 from coeld.agent.repair.file_check import FileCheck
 from coeld.diagnosis import host_checks
 from coeld.diagnosis.checks import RESTART, WAIT, checks, is_alone
@@ -158,7 +159,8 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
     if stats := status.engine.stats:
         yield from host_checks.suggest_kv_bits(stats.kv_bits, stats.auto_kv_bits)
     if status.engine.gpu and status.engine.gpu.state == "off":
-        yield from host_checks.suggest_gpu(config, status.sensors)
+        weights_bytes = held_bytes(status.node.this_device, status.node.model)
+        yield from host_checks.suggest_gpu(config, status.sensors, weights_bytes)
     if is_alone(status):
         yield from host_checks.firewall(status.network.host or config.network.host)
     else:

@@ -188,6 +188,7 @@ def test_a_line_names_devices_and_what_it_does_not_know() -> None:
 def test_every_profile_has_a_source_and_says_whether_its_speed_was_measured() -> None:
     known = profiles()
     assert {"raspberry-pi-4", PI5, "cm5", "jetson-orin-nano", "jetson-orin-nx", "n100"} <= {*known}
+    assert known["jetson-orin-nano-super"].row_mb_per_s > known["jetson-orin-nano"].row_mb_per_s
     for profile in known.values():
         assert len(profile.source) > 30
         assert profile.row_mb_per_s > profile.kernel_mb_per_s

@@ -97,7 +97,15 @@ class GpuCalibration:
         weight_bytes = self._executor.traffic.weight_bytes - uploaded_bytes
         self._keep(0)
         streamed_us = self._best_us(probe, self._activations(probe, 1), True)
-        return Curve(weight_bytes, tuple(timings), call_us, max(1, streamed_us - timings[0].gpu_us))
+        # A GPU whose clock rises meanwhile makes the difference too small, or even negative.
+        upload_us = max(streamed_us - timings[0].gpu_us, self._conversion_us(probe))
+        return Curve(weight_bytes, tuple(timings), call_us, upload_us)
+
+    def _conversion_us(self, probe: Probe) -> int:
+        """Time the CPU's part of an upload, which no GPU makes shorter."""
+        before_s = self._executor.conversion_s
+        self._compute(probe, self._activations(probe, 1), True)
+        return max(1, round((self._executor.conversion_s - before_s) * 1e6))
 
     def _keep(self, limit_bytes: int) -> None:
         """Begin with no resident weights."""

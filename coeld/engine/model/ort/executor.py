@@ -1,6 +1,7 @@
 """Computes the operators' jobs on the GPU, as far as that is faster than the CPU."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from time import perf_counter
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -40,6 +41,8 @@ class Executor:
         self.residency = GpuResidency()
         self.curves: Mapping[Kind, Curve] = {}
         """These decide which jobs pay off. Without them, every job is taken."""
+        self.conversion_s = 0.0
+        """The CPU has spent this long converting weights for uploads."""
 
     def linear(self, job: GpuLinear) -> None:
         units = linear_units(job)
@@ -121,7 +124,9 @@ class Executor:
     ) -> Rows:
         """The result is valid until the next run."""
         client, uploads = self.client, [each.unit for each in taken if each.upload]
+        started_s = perf_counter()
         staged = iter(stage(client, team, uploads))
+        self.conversion_s += perf_counter() - started_s
         operands = tuple(Operand(each.id, next(staged) if each.upload else ()) for each in taken)
         arrays = {name: client.put(values) for name, values in inputs.items()}
         output = client.allocate("float32", (len(inputs["x"]), program.matrices[-1].n))

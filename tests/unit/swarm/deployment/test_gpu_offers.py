@@ -95,9 +95,13 @@ def test_doctor_suggests_a_gpu_that_it_finds_and_names_one_that_has_failed(tmp_p
     found = [(gpu.name, gpu.memory_free_bytes) for gpu in GpuSensor(tmp_path).read()]
     assert found == [("Intel GPU", None), ("AMD GPU", 7 * GB)]
     sensors = Sensors(0, 0, tmp_path, tmp_path).status()
-    (suggestion,) = suggest_gpu(parse(""), sensors)
+    (suggestion,) = suggest_gpu(parse(""), sensors, 4 * GB)
     assert ('`gpu = "auto"` under' in suggestion.found, suggestion.advice) == (True, "")
-    assert not [*suggest_gpu(parse('[engine]\ngpu = "auto"'), sensors)]
+    assert not [*suggest_gpu(parse('[engine]\ngpu = "auto"'), sensors, 4 * GB)]
+    for weights_gb, free_gb, gains in (1, 4, True), (4, 1, False), (3, 3, False), (0, 5, False):
+        memory = replace(sensors.memory, total_bytes=8 * GB, available_bytes=free_gb * GB)
+        integrated = replace(sensors, memory=memory, gpus=sensors.gpus[:1])
+        assert any(suggest_gpu(parse(""), integrated, weights_gb * GB)) == gains
     *_, check = machine(sensors, GpuStatus("failed", "it has not answered for 30 s"))
     assert ("not answered" in check.found, "CPU computes" in check.advice) == (True, True)
 
