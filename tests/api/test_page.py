@@ -283,6 +283,18 @@ def test_every_member_that_answers_alone_has_the_whole_share(url: str, page: Pag
     assert page.evaluate(shown) == ["100%"] * 3
 
 
+def test_the_ring_shows_the_measured_speed_during_an_answer(
+    url: str, device: Device, page: Page
+) -> None:
+    status = device.status()
+    status["engine"]["token"] = {"measured_us": 115_000}
+    status["requests"] = [{"state": "decode", "generated_tokens": 3}]
+    page.route("**/status*", lambda route: route.fulfill(json=status))
+    page.goto(url)
+    wait_for(page, "document.getElementById('summary').textContent.includes('8.7 tok/s')")
+    assert page.text_content("#speed") == "8.7"
+
+
 def test_a_system_prompt_a_text_file_and_an_edit_reach_the_model_and_are_saved(
     url: str, page: Page
 ) -> None:
