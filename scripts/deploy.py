@@ -10,11 +10,14 @@ from __future__ import annotations
 import argparse
 import base64
 import getpass
+import gzip
+import io
 import json
 import re
 import shlex
 import subprocess
 import sys
+import tarfile
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -24,6 +27,11 @@ from typing import Any, NoReturn
 
 ROOT = Path(__file__).resolve().parents[1]
 STEPS = Path(__file__).with_name("deploy_host.py").read_text("utf-8")
+KEEP_CUDA = ROOT / "coeld/ui/service/cuda_build.py"
+SOURCES = ("coeld/**/*", "scripts/version.py", "pyproject.toml", "setup.py", "README.md", "LICENSE")
+"""A wheel is built from these files."""
+LINKS = {"coeld/catalogue": "models", "coeld/systemd": "systemd"}
+"""Some programs unpack these symbolic links as text files."""
 RUN_STEP = "import json, sys; REQUEST = json.load(sys.stdin); exec(REQUEST['code'])"
 SSH_FAILED, NOT_FOUND = 255, 127
 POLL_S = 1.0
@@ -49,8 +57,8 @@ class Host:
         self.before: dict[str, Any] = {}
         """Holds the result of `inspect` before any change."""
 
-    def connect(self) -> None:
-        """Log in, which may ask for passwords."""
+    def connect(self, yes: bool) -> None:
+        """Log in, which may ask for passwords, and unless `yes`, whether to fetch Python."""
         if self._shell("id -u") != "0":
             self._sudo = "sudo -n"
             if self._shell("sudo -k -n true && echo yes || echo no") == "no":
@@ -58,7 +66,7 @@ class Host:
                     raise DeployError(f"{self.name}: sudo needs a password, and so a terminal.")
                 self._sudo = "sudo -k -S -p ''"
                 self._password = getpass.getpass(f"sudo password on {self.name}: ") + "\n"
-        self._python = self._python or self.step("find_python")
+        self._python = self._python or self.step("find_python") or self._fetch_python(yes)
         self.before = self.step("inspect")
 
     def close(self) -> None:
@@ -72,6 +80,14 @@ class Host:
         command = f"{self._sudo} {shlex.join(words)}"
         return json.loads(self._shell(command, self._password + request))
 
+    def _fetch_python(self, yes: bool) -> str:
+        problem = f"{self.name}: coeld needs Python 3.11 to 3.14, and none was found."
+        offer = "Python 3.12 from conda-forge into /usr/local/lib/coeld"
+        if not (yes or (sys.stdin.isatty() and agrees(f"{problem}\nFetch {offer}?"))):
+            raise DeployError(f"{problem} Add --yes to fetch {offer}, or name one with --python.")
+        print(f"Fetching Python on {self.name} ...")
+        return self.step("fetch_python")
+
     def _shell(self, command: str, given: str = "") -> str:
         """Return the last line of the output: a login script may print others."""
         words = [*self._ssh, "--", self.name, command]
@@ -84,6 +100,11 @@ class Host:
                 f"{self.name}{what}: {done.stderr.strip() or 'the connection ended.'}"
             )
         return done.stdout.strip().rpartition("\n")[2]
+
+
+def agrees(question: str) -> bool:
+    print(f"{question} [y/N] ", end="", flush=True)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 def on_all(hosts: Sequence[Host], act: Callable[[Host], Any], at_once: int = 64) -> list[Any]:
@@ -121,27 +142,45 @@ def names(hosts: Sequence[Host]) -> str:
     return ", ".join(host.name for host in hosts)
 
 
+def folder_archive() -> bytes:
+    """Pack the sources of an unpacked ZIP. Unchanged files give the same bytes, so that a host
+    builds them once."""
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w") as archive:
+        for path in sorted(path for pattern in SOURCES for path in ROOT.glob(pattern)):
+            name = str(path.relative_to(ROOT))
+            is_built = name.endswith((".pyc", ".so", "/VERSION"))
+            if path.is_file() and not (is_built or name.startswith((*LINKS,))):
+                archive.add(path, name)
+        for name, target in LINKS.items():
+            archive.add(ROOT / target, name)
+    return gzip.compress(packed.getvalue(), mtime=0)
+
+
 def source_archive(commit: str) -> bytes:
+    if commit == "HEAD" and not (ROOT / ".git").exists():
+        return folder_archive()
     git = ["git", "-C", str(ROOT)]
     try:
         if subprocess.check_output([*git, "status", "--porcelain", "coeld", "models", "systemd"]):
             print("Uncommitted changes are not deployed.")
     except (OSError, subprocess.CalledProcessError):
-        raise DeployError(f"{ROOT} is not a git checkout. Name a wheel with --wheel.") from None
+        raise DeployError(
+            f"git cannot read {commit} in {ROOT}. Name a wheel with --wheel."
+        ) from None
     try:
         return subprocess.check_output([*git, "archive", "--format=tar.gz", "--", commit])
     except subprocess.CalledProcessError:
         raise DeployError(f"This checkout has no commit {commit}. See `git log`.") from None
 
 
-def wheel_for(host: Host, options: argparse.Namespace) -> dict[str, str]:
+def wheel_for(host: Host, source: bytes, wheels: Sequence[Path]) -> dict[str, str]:
     """Return the name and content of a wheel for this host's processor."""
     machine = host.before["machine"]
-    if not options.wheel:
-        source = source_archive(options.commit)
+    if not wheels:
         print(f"Building for {machine} on {host.name} ...")
         return host.step("build", source=base64.b64encode(source).decode())
-    for path in options.wheel:
+    for path in wheels:
         if path.match(f"coeld-*_{machine}.whl"):
             return {"name": path.name, "data": base64.b64encode(path.read_bytes()).decode()}
     raise DeployError(f"{host.name}: no --wheel is named coeld-*_{machine}.whl.")
@@ -173,13 +212,11 @@ def confirm_downgrade(hosts: Sequence[Host], version: str, ask: bool) -> None:
         "An older version may refuse newer models and aliases, and drop state that it does not "
         "know. With version 0.1.0, the API keys that members share stop working and may be lost."
     )
-    if ask:
-        print("Downgrade? [y/N] ", end="", flush=True)
-        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-            raise DeployError("The downgrade was not confirmed.")
+    if ask and not agrees("Downgrade?"):
+        raise DeployError("The downgrade was not confirmed.")
 
 
-def stage(hosts: Sequence[Host], options: argparse.Namespace) -> list[Host]:
+def stage(hosts: Sequence[Host], source: bytes, options: argparse.Namespace) -> list[Host]:
     """Install the release beside the running one. Return the hosts that have to switch."""
     settings = HEADER + read_settings(options.config) if options.config else None
     deployed = (host.before["settings"] for host in hosts)
@@ -187,7 +224,7 @@ def stage(hosts: Sequence[Host], options: argparse.Namespace) -> list[Host]:
     # A wheel may not load with an older C library than the one that it was built with.
     by_age = sorted(hosts, key=lambda host: version_order(host.before["glibc"]))
     builders = {host.before["machine"]: host for host in reversed(by_age)}
-    wheels = {machine: wheel_for(host, options) for machine, host in builders.items()}
+    wheels = {machine: wheel_for(host, source, options.wheel) for machine, host in builders.items()}
     versions = {wheel["name"].split("-")[1] for wheel in wheels.values()}
     if len(versions) > 1:
         raise DeployError(f"The wheels have different versions: {', '.join(sorted(versions))}.")
@@ -200,7 +237,8 @@ def stage(hosts: Sequence[Host], options: argparse.Namespace) -> list[Host]:
         keep = bool(settings and own) and not own.startswith(HEADER)
         if keep:
             print(f"{host.name}: its own settings are saved as /etc/coeld/agent.toml.old.")
-        differs = host.step("stage", **wheel, settings=settings or own or shared, keep_old=keep)
+        kept = {"keep_old": keep, "keep_cuda": KEEP_CUDA.read_text("utf-8")}
+        differs = host.step("stage", **wheel, **kept, settings=settings or own or shared)
         return host if differs else None
 
     return list(filter(None, on_all(hosts, stage_on)))
@@ -287,8 +325,9 @@ def install_and_join(hosts: Sequence[Host], timeout_s: float) -> None:
 
 def deploy(hosts: Sequence[Host], options: argparse.Namespace) -> None:
     try:
-        on_all(hosts, Host.connect, at_once=1)
-        changed = stage(hosts, options)
+        source = b"" if options.wheel else source_archive(options.commit)
+        on_all(hosts, lambda host: host.connect(options.yes), at_once=1)
+        changed = stage(hosts, source, options)
     except (DeployError, OSError) as exc:
         raise DeployError(f"{exc}\nNo service was changed.") from None
     if installed := [host for host in changed if host.before["installed"]]:
@@ -319,7 +358,7 @@ def main() -> None:
         metavar="FILE",
         help="one for each kind of processor; default: build --commit on a host",
     )
-    add("--yes", action="store_true", help="downgrade without asking")
+    add("--yes", action="store_true", help="downgrade or fetch Python without asking")
     add("--python", metavar="PATH", help="on all hosts, 3.11 or newer; default: each finds its own")
     add(
         "--timeout",

@@ -1,8 +1,8 @@
 """The steps of scripts/deploy that run on a host, as root and with the standard library alone.
 
 deploy.py sends this file with REQUEST, which names a step. The step prints its result as JSON, or
-exits with a message. Each can be repeated. `find_python` runs with the system's Python, which may
-be too old for coeld, and the others with the one that it has found.
+exits with a message. Each can be repeated. `find_python` and `fetch_python` run with the system's
+Python, which may be too old for coeld, and the others with the one that they return.
 """
 
 from __future__ import annotations
@@ -24,12 +24,15 @@ import sys
 import tempfile
 from pathlib import Path
 from typing import Any
+from urllib.request import urlretrieve
 from zipfile import BadZipFile, ZipFile
 
 HOME = Path("/usr/local/lib/coeld")
 LAUNCHER = HOME / "coeld"
 RELEASES = HOME / "releases"
 WHEELS = HOME / "wheels"
+PYTHON = HOME / "python"
+"""Holds the Python that was fetched for a system without a suitable one."""
 STAGED = HOME / "staged"
 """Holds the next agent.toml, and a link to the next release."""
 ROLLBACK = HOME / "rollback"
@@ -57,12 +60,7 @@ DESCRIBE_PYTHON = """
 import os, sys
 print(sys.version_info[1], os.path.realpath(sys._base_executable))
 """
-GET_PYTHON = """\
-coeld needs Python 3.11 to 3.14, and none was found. Run these there, and repeat this command:
-  curl -fLo ~/micromamba {releases}/latest/download/micromamba-linux-{machine}
-  chmod +x ~/micromamba
-  ~/micromamba create -y -p ~/.coeld-python -c conda-forge python=3.12"""
-MICROMAMBA_RELEASES = "https://github.com/mamba-org/micromamba-releases/releases"
+MICROMAMBA = "https://github.com/mamba-org/micromamba-releases/releases/latest/download"
 CHECK_SETTINGS = """
 import sys
 from pathlib import Path
@@ -182,15 +180,27 @@ def require_supported_system() -> None:
         sys.exit("coeld's service needs a 64-bit Linux with systemd.")
 
 
-def python_candidates() -> list[str]:
-    """List the installed service's Python, the system's, the manual's for JetPack 6, and others."""
+def service_programs() -> list[Path]:
+    """List the program in the installed service's environment, if there is one."""
     launched = re.findall(r"(?m)^python=(.+)", text_of(LAUNCHER))
     started = re.findall(r"(?m)^ExecStart=(.+)", text_of(UNITS / "coeld.service"))  # version 0.1.0
-    programs = (Path(shlex.split(line)[0]) for line in launched or started)
+    return [Path(shlex.split(line)[0]) for line in launched or started]
+
+
+def cuda_folder() -> Path | None:
+    """Return the installed service's site-packages, if its owner has put a CUDA build there."""
+    pattern = "lib/python*/site-packages/onnxruntime_gpu-*.dist-info"
+    found = (path for program in service_programs() for path in program.parents[1].glob(pattern))
+    return next((path.parent for path in found), None)
+
+
+def python_candidates() -> list[str]:
+    """List the installed service's Python, the system's, those for JetPack 6, and others."""
     home = Path(os.path.expanduser(f"~{os.environ.get('SUDO_USER', '')}"))  # noqa: PTH111 - never raises
     return [
-        *(str(program.with_name("python")) for program in programs),
+        *(str(program.with_name("python")) for program in service_programs()),
         "python3",
+        *([str(PYTHON / "bin/python")] if (PYTHON / "complete").exists() else []),
         str(home / ".coeld-python/bin/python"),
         *(f"python3.{minor}" for minor in reversed(PYTHON_MINORS)),
     ]
@@ -199,7 +209,7 @@ def python_candidates() -> list[str]:
 # The steps
 
 
-def find_python() -> str:
+def find_python() -> str | None:
     """Return the first suitable Python. For one in a virtual environment return its base, because
     an upgrade removes the environment."""
     for python in python_candidates():
@@ -214,8 +224,33 @@ def find_python() -> str:
         except (OSError, ValueError, subprocess.SubprocessError):
             continue
     require_supported_system()
+    return None
+
+
+def fetch_python() -> str:
+    """Install conda-forge's Python beside the releases. JetPack 6 has no curl."""
     machine = "64" if platform.machine() == "x86_64" else platform.machine()
-    sys.exit(GET_PYTHON.format(releases=MICROMAMBA_RELEASES, machine=machine))
+    url, scratch = f"{MICROMAMBA}/micromamba-linux-{machine}", HOME / "micromamba"
+    program = scratch / "micromamba"
+    shutil.rmtree(PYTHON, ignore_errors=True)
+    empty(scratch)
+    socket.setdefaulttimeout(ANSWER_S)
+    try:
+        urlretrieve(url, program)
+        program.chmod(0o700)
+        channel = "--override-channels", "--channel=conda-forge"
+        where = f"--root-prefix={scratch}/root", f"--prefix={PYTHON}", "--always-copy"
+        run(program, "create", "--quiet", "--yes", *channel, *where, "python=3.12")
+    except (OSError, http.client.HTTPException, SystemExit) as exc:
+        sys.exit(
+            f"Python could not be fetched with {url}: {exc}\nCheck this host's network and repeat "
+            "the command, or name an installed Python with --python."
+        )
+    finally:
+        shutil.rmtree(scratch)
+    os.sync()
+    (PYTHON / "complete").touch()
+    return os.path.realpath(PYTHON / "bin/python")
 
 
 def inspect() -> dict[str, Any]:
@@ -247,7 +282,7 @@ def build(source: str) -> dict[str, str]:
             archive.write_bytes(base64.b64decode(source))
             tree = Path(folder, "source")
             tree.mkdir()
-            run("tar", "--extract", "--file", archive, "--directory", tree)
+            run("tar", "--extract", "--no-same-owner", "--file", archive, "--directory", tree)
             new_environment(tools)
             (lock := tree / LOCK).touch()
             pinned = "env", f"PIP_CONSTRAINT={lock}", f"PIP_BUILD_CONSTRAINT={lock}"
@@ -258,9 +293,9 @@ def build(source: str) -> dict[str, str]:
     return {"name": wheel.name, "data": base64.b64encode(wheel.read_bytes()).decode()}
 
 
-def stage(name: str, data: str, settings: str, keep_old: bool) -> bool:
+def stage(name: str, data: str, settings: str, keep_old: bool, keep_cuda: str) -> bool:
     """Install a wheel in an environment of its own, and check the settings with it. Return whether
-    a switch would change anything."""
+    a switch would change anything. `keep_cuda` is the text of cuda_build.py."""
     version = name.split("-")[1]
     release = RELEASES / f"{version}-python3.{sys.version_info.minor}"
     empty(STAGED)
@@ -273,7 +308,12 @@ def stage(name: str, data: str, settings: str, keep_old: bool) -> bool:
         os.sync()
         (release / "complete").touch()
     gpu = run(release / "bin/python", "-I", "-c", CHECK_SETTINGS, STAGED / "agent.toml")
-    if gpu != "off" and not in_use(release):
+    if not in_use(release) and (packages := cuda_folder()):
+        (release / "complete").unlink()
+        run(release / "bin/python", "-I", "-c", keep_cuda, packages)
+        os.sync()
+        (release / "complete").touch()
+    elif gpu != "off" and not in_use(release):
         run(*pip, f"{STAGED / name}[gpu]")
     (STAGED / "release").symlink_to(release)
     if keep_old:

@@ -172,18 +172,27 @@ def test_each_host_uses_its_own_python_and_first_that_of_its_service(
     assert {board.pythons["stage"] for board in boards} == {"/opt/python"}
 
 
-def test_a_host_without_a_suitable_python_gets_the_commands(boards, old_python, tmp_path) -> None:
+def test_a_host_without_a_suitable_python_gets_an_offer(boards, old_python, tmp_path) -> None:
     python(tmp_path / "bin/python3.12", 15)
     succeeded, said = deploy(boards[:1], "3")
     assert not succeeded
     assert said.startswith("pi1: coeld needs Python 3.11 to 3.14")
     assert said.endswith("No service was changed.")
-    create = "~/micromamba create -y -p ~/.coeld-python -c conda-forge python=3.12"
-    assert create in said
-    assert create in (ROOT / "docs/installing.md").read_text()
+    assert "Add --yes to fetch Python" in said
     found = python(tmp_path / "bin/python3.11", 11)
     assert deploy(boards, "3")[0]
     assert boards[0].pythons["stage"] == found
+
+
+@pytest.mark.parametrize(("typed", "is_fetched"), [("y\n", True), ("\n", False)])
+def test_python_is_fetched_if_the_owner_agrees(boards, old_python, monkeypatch, typed, is_fetched):
+    stdin = io.StringIO(typed)
+    stdin.isatty = lambda: True
+    monkeypatch.setattr(sys, "stdin", stdin)
+    boards[0].script["fetch_python"] = lambda: "/fetched/python"
+    succeeded, said = deploy(boards[:1], "3")
+    assert "Fetch Python 3.12 from conda-forge" in said
+    assert succeeded == (boards[0].pythons["stage"] == "/fetched/python") == is_fetched
 
 
 def test_a_host_without_any_python_gets_the_command(tmp_path: Path) -> None:
@@ -193,7 +202,7 @@ def test_a_host_without_any_python_gets_the_command(tmp_path: Path) -> None:
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o755)
     (tmp_path / "env").symlink_to(shutil.which("env"))
-    command = sys.executable, ROOT / "scripts/deploy.py", "pi1"
+    command = sys.executable, ROOT / "scripts/deploy.py", "--wheel=unused", "pi1"
     done = subprocess.run(command, env={"PATH": str(tmp_path)}, capture_output=True, text=True)
     assert done.stderr.startswith("pi1: it has no Python. Run there: sudo apt install python3")
 

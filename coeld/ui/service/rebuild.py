@@ -49,6 +49,13 @@ def rebuild() -> Path:
     for source in (package, metadata):
         shutil.copytree(source, folder / "lib" / python / "site-packages" / source.name)
     pip_install(folder / "bin/python", *dependencies)
+    keep_cuda = (
+        folder / "bin/python",
+        "-I",
+        Path(__file__).with_name("cuda_build.py"),
+        package.parent,
+    )
+    subprocess.run(keep_cuda, env=os.environ | PIP_VARIABLES, check=False)  # the CPU build will do
     subprocess.run([folder / "bin/python", "-m", "compileall", "-qq", folder / "lib"], check=False)
     os.sync()
     (folder / "complete").touch()
