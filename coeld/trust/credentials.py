@@ -14,7 +14,6 @@ import contextlib
 import datetime
 import os
 import ssl
-import tempfile
 import weakref
 from pathlib import Path
 from typing import Final
@@ -24,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
+from coeld.host.memfd import memfd_create
 from coeld.host.state_dir import Identity, node_of
 from coeld.ids import NodeId
 from coeld.trust.ciphers import prefer_fast_cipher
@@ -45,7 +45,7 @@ class Credentials:
 
     def __init__(self, identity: Identity, key: SwarmKey) -> None:
         """Raises OSError when they cannot be written."""
-        file = _anonymous_file()
+        file = memfd_create(FILE)
         weakref.finalize(self, os.close, file)
         self.path, self._identity = Path("/proc/self/fd").resolve() / str(file), identity
         self._table_contexts: dict[tuple[str, int], ssl.SSLContext] = {}
@@ -88,7 +88,7 @@ def _context(protocol: int, authority: str, pem: bytes, *purposes: str) -> ssl.S
     context.check_hostname = False  # a device is known by its certificate, whatever its address
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=authority)
-    with os.fdopen(_anonymous_file(), "wb", buffering=0) as file:  # `ssl` needs a path
+    with os.fdopen(memfd_create(FILE), "wb", buffering=0) as file:  # `ssl` needs a path
         file.write(pem)
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     prefer_fast_cipher(context)
@@ -97,13 +97,6 @@ def _context(protocol: int, authority: str, pem: bytes, *purposes: str) -> ssl.S
     if protocol == ssl.PROTOCOL_TLS_SERVER:
         context.num_tickets = 0  # nobody resumes: each connection proves itself
     return context
-
-
-def _anonymous_file() -> int:
-    if hasattr(os, "memfd_create"):  # Pythons that were built for an old glibc lack it
-        return os.memfd_create(FILE)
-    with tempfile.TemporaryFile(dir="/dev/shm") as file:
-        return os.dup(file.fileno())
 
 
 def remove_old_file(state_dir: Path) -> None:

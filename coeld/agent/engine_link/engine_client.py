@@ -25,6 +25,7 @@ from coeld.agent.support.tasks import aligned_delay_s, wait_at_most
 from coeld.errors import EngineGone, EngineHung, FrameError, StartError
 from coeld.host.child import Child, read_message, start
 from coeld.host.json_lines import LINE_BYTES_MAX, encode_line
+from coeld.host.memfd import memfd_create
 from coeld.host.sensors import UNKNOWN, Speeds
 from coeld.ids import NodeId
 from coeld.store.store import Store
@@ -207,7 +208,7 @@ class EngineClient:
         pause_s = RESTART_S[0]
         while True:
             born = loop.time()
-            with os.fdopen(os.memfd_create("work-log"), "r+b", buffering=0) as work_log:
+            with os.fdopen(memfd_create("work-log"), "r+b", buffering=0) as work_log:
                 work_log.truncate(LOG_BYTES)
                 await self._live(work_log.fileno(), first=self.restarts == 0)
             if loop.time() - born > YOUNG_S:

@@ -13,6 +13,7 @@ from coeld.engine.model.ort.messages import SHARED_BYTES, Array, GpuReply, GpuRe
 from coeld.engine.model.ort.providers import Provider
 from coeld.engine.model.worker_client import WorkerProcess
 from coeld.errors import GpuError
+from coeld.host.memfd import memfd_create
 from coeld.store.shape import ALIGN
 
 DEADLINE_S: Final = 30.0
@@ -31,7 +32,7 @@ class Client(WorkerProcess):
         self.deadline_s = DEADLINE_S
 
     def _start(self) -> None:
-        memory_fd = os.memfd_create("coeld-gpu")
+        memory_fd = memfd_create("coeld-gpu")
         try:
             os.ftruncate(memory_fd, SHARED_BYTES)
             self.memory = mmap.mmap(memory_fd, SHARED_BYTES)
