@@ -35,6 +35,7 @@ BENCHMARKS = {
     "api.extraction": "what the descriptions in a schema gain in 30 extractions",
     "large.offload": "experts on disk, in small control groups (root)",
     "large.rehearsal_2bit": "the plan's memory for Qwen3-Coder-Next in UD-IQ2_M (root)",
+    "large.gemma_edge": "Gemma 4 E2B beside llama.cpp, on two ranks, its plan and memory",
     "simulated.market": "the auction's outcome against the exact optimum",
     "simulated.settling": "how a simulated swarm settles after each kind of event",
 }
