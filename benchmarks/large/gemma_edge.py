@@ -27,7 +27,7 @@ from coeld.store.store import Store
 from lab.daemons import driver
 from lab.daemons.driver import COELD, Device
 from lab.daemons.group import Chat
-from lab.models.replicas import Replica
+from lab.models.replicas import Replica, word_tokenizer
 
 NAME, PROMPT_TOKENS, LONG_TOKENS = "gemma-4-e2b", 512, 8000
 TOKENS = np.random.default_rng(0).integers(300, 250_000, LONG_TOKENS).tolist()
@@ -59,7 +59,9 @@ class Benchmark:
             keys = GgufFile(vocabulary).config.items() if vocabulary else ()
             tokenizer = {key: value for key, value in keys if key.startswith("tokenizer.")}
             replica, partial = Replica(catalogue_shape(lookup(NAME))), self._file.with_suffix("")
-            replica.write(partial, tokenizer=tokenizer).rename(self._file)
+            replica.write(
+                partial, tokenizer=tokenizer or word_tokenizer(replica.shape.vocab)
+            ).rename(self._file)
         if NAME not in self._store.names():
             output(COELD, "model", "add", self._file, "--name", NAME, "--store", self._store.root)
             used = resource.getrusage(resource.RUSAGE_CHILDREN)

@@ -15,7 +15,7 @@ def main(model: str, attention: str, exchange: str) -> None:
     given, logits = dict(np.load(exchange)), []
     prompt, answer = given["prompt"].tolist(), given["answer"].tolist()
     options = {"n_ctx": 1024, "n_threads": 2, "n_threads_batch": 2, "verbose": False}
-    peer = llama_cpp.Llama(model, flash_attn=attention == "flash", **options)
+    peer = llama_cpp.Llama(model, swa_full=False, flash_attn=attention == "flash", **options)
 
     def seconds(tokens: list[int]) -> float:
         began_s = time.perf_counter()
@@ -25,7 +25,7 @@ def main(model: str, attention: str, exchange: str) -> None:
         logits.append(np.ctypeslib.as_array(last, (peer.n_vocab(),)).copy())
         return took_s
 
-    peer.eval([*prompt[: -len(answer)], *answer])  # to warm up
+    peer.eval(answer)  # to warm up
     peer.reset()
     speeds = len(prompt) / seconds(prompt), len(answer) / sum(seconds([each]) for each in answer)
     np.savez(exchange, **given | {"logits": logits, "speeds": speeds})

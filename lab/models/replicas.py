@@ -419,6 +419,14 @@ def _bytes(shape: tuple[int, ...], kind: Type) -> int:
     return prod(gguf.quant_shape_to_byte_shape(shape, kind))
 
 
+def word_tokenizer(vocab: int) -> dict[str, Any]:
+    """Returns the keys of a tokenizer in which any token that a random model chooses has a text."""
+    keys = _tokenizer(vocab)
+    tokens, types = (f"tokenizer.ggml.{key}" for key in ("tokens", "token_type"))
+    keys[tokens] = [token.replace("[PAD", "Ġ[") for token in keys[tokens]]
+    return keys | {types: [1 if kind == 5 else kind for kind in keys[types]]}
+
+
 def _tokenizer(vocab: int) -> dict[str, Any]:
     words = [*byte_tokens(), "ab"]
     unused = [f"[PAD{index}]" for index in range(len(words) + len(CONTROL), vocab)]

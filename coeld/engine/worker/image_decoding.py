@@ -87,7 +87,7 @@ def _opened(data: bytes) -> Iterator[Image.Image]:
             _check_size("PNG" if image.info.get("progressive") else image.format, image.size)
             yield image
     except UnidentifiedImageError:
-        raise BadRequest(f"{_unreadable(data)}. {CONVERT}") from None
+        raise BadRequest(_unreadable(data)) from None
     except (Image.DecompressionBombError, Image.DecompressionBombWarning):
         raise _too_large("more than 110 million", PIXELS_MAX["JPEG"]) from None
     except MemoryError:
@@ -124,9 +124,11 @@ def _webp_size(data: bytes) -> Size | None:
 
 
 def _unreadable(data: bytes) -> str:
+    if data[8:12] == b"WAVE":  # Ollama's clients send sound among the images
+        return "audio is not supported. Transcribe it first, and send the text."
     if data[4:8] == b"ftyp":
-        return f"{'AVIF' if data[8:11] == b'avi' else 'HEIC'} files are not supported"
-    return "the data is damaged, or in a format that is not supported"
+        return f"{'AVIF' if data[8:11] == b'avi' else 'HEIC'} files are not supported. {CONVERT}"
+    return f"the data is damaged, or in a format that is not supported. {CONVERT}"
 
 
 def _check_size(kind: str | None, size: Size) -> None:

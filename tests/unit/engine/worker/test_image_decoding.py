@@ -86,6 +86,7 @@ def test_a_large_image_is_reduced_while_it_is_decoded(kind: str, size: tuple[int
     ("data", "why"),
     [
         (b"\0\0\0\x18ftypheic" + bytes(100), "HEIC files are not supported"),
+        (b"RIFF\0\0\0\0WAVEfmt " + bytes(100), "audio is not supported"),
         (saved(CLEAN, "TIFF"), "format that is not supported"),
         (b"\xff\xd8\xff" + bytes(50), "damaged"),
         (saved(CLEAN, "JPEG")[:-200], "damaged or incomplete"),
