@@ -20,7 +20,7 @@ from coeld.importing.formats.vocabulary import Vocabulary
 from coeld.importing.journal import Journal
 from coeld.importing.ngram_import import ngram_import, stored_embeddings
 from coeld.importing.overlap import map_overlapped
-from coeld.importing.progress import Progress
+from coeld.importing.progress import Progress, split
 from coeld.importing.quantize.calibration import CalibrationPass, calibration_tokens
 from coeld.importing.quantize.precision import Precision as Precision
 from coeld.importing.quantize.precision import plan_import
@@ -73,8 +73,10 @@ def import_checkpoint(
         if not (isinstance(store, Staging) and store.reserved):  # a download shrinks meanwhile
             store.require_free(installed_bytes(checkpoint, precision) + len(words.json) - written)
         ngrams = ngram_import(plan, precision)
-        table = ngrams.run(store, journal, progress) if ngrams else None
-        layers = _write_parts(store, plan, builder, words, table, journal, progress)
+        share = ngrams.installed_bytes / installed_bytes(checkpoint, precision) if ngrams else 0
+        of_table, of_parts = split(progress, checkpoint.bytes, share)
+        table = ngrams.run(store, journal, of_table) if ngrams else None
+        layers = _write_parts(store, plan, builder, words, table, journal, of_parts)
         drafter = draft_head.run(store, progress) if draft_head else None
         encoder = vision.run(store, progress) if vision else None
         checkpoint.verify()

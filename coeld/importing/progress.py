@@ -12,3 +12,15 @@ STAGES: Final = ("downloading", "verifying", "measuring")
 def stage_of(what: str) -> str:
     """Returns the stage that a progress report belongs to."""
     return what if what in STAGES else "importing"
+
+
+def split(progress: Progress, total_bytes: int, share: float) -> tuple[Progress, Progress]:
+    """Returns the reports of two steps that fill one bar. The first takes `share` of it."""
+
+    def between(start: int, stop: int) -> Progress:
+        return lambda done, total, what: progress(
+            start + (stop - start) * done // max(total, 1), total_bytes, what
+        )
+
+    middle = int(total_bytes * share)
+    return between(0, middle), between(middle, total_bytes)

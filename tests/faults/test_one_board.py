@@ -64,7 +64,7 @@ def run(device: driver.Device, program: list, then: Callable[[], None] = lambda:
 def test_it_runs_in_3_gb_and_outlives_a_second_device(published, board, tmp_path) -> None:
     def kill_in_mid_answer() -> None:
         second.kill()
-        assert first.wait()["api"]["completed"] == 0
+        assert not first.wait()["api"].get("completed")
 
     with driver.configured(tmp_path, [0, 2000], model=NAME, key=driver.new_key()) as devices:
         first, second = devices

@@ -15,7 +15,10 @@ from coeld.store.shape import RATES, trunk_matrices
 from coeld.store.tile_formats import RUN
 
 KEEP_ALL: Final = "Only --bits 32 --trunk-bits 32 keeps all values, in a much larger model."
-GATES: Final = "the gates of the recurrent layers"
+USUAL_FLOATS: Final = {
+    "the gates of the recurrent layers": RATES,
+    "the projection of the per-layer embeddings": ("ple_in",),
+}
 """Many quantized files have these few rows as floats. They are listed, but get no warning: their
 input has 8 bits too, and the only way to keep them is a model in float32."""
 
@@ -42,7 +45,8 @@ def loss_report(
         return
     if isinstance(builder, Transcoder):
         roles = (role for role in Role if role != Role.TRUNK or not precision.trunk_bits)
-        if any(not loss.what.startswith(GATES) for role in roles for loss in losses[role]):
+        usual = tuple(USUAL_FLOATS)
+        if any(not loss.what.startswith(usual) for role in roles for loss in losses[role]):
             yield (
                 "warning: the source's float matrices are rounded, because coeld cannot store them "
                 f"beside quantized ones. {KEEP_ALL}"
@@ -70,8 +74,9 @@ def losses_of(plan: Blueprint, builder: Requantizer | Transcoder, role: Role) ->
                 plan.checkpoint.tensors[source.full_name(prefix)].type or kind
             )
     which = role.value if len(types) == 1 else f"part of {role.value}"
-    if role == Role.TRUNK and _rounds_only_gates(plan, builder):
-        which = GATES
+    if role == Role.TRUNK:
+        only = (what for what, names in USUAL_FLOATS.items() if _rounds_only(names, plan, builder))
+        which = next(only, which)
     return [
         Loss(bits, which + (f" (from {', '.join(sorted(names))})" if all(names) else ""))
         for bits, names in types.items()
@@ -79,10 +84,12 @@ def losses_of(plan: Blueprint, builder: Requantizer | Transcoder, role: Role) ->
     ]
 
 
-def _rounds_only_gates(plan: Blueprint, builder: Requantizer | Transcoder) -> bool:
+def _rounds_only(
+    names: tuple[str, ...], plan: Blueprint, builder: Requantizer | Transcoder
+) -> bool:
     return all(
         builder.rounded_bits(Role.TRUNK, source.kind(plan.checkpoint, prefix)) == {FLOAT_BITS}
-        for source, prefix in _matrices(plan, Role.TRUNK, without=RATES)
+        for source, prefix in _matrices(plan, Role.TRUNK, without=names)
     )
 
 

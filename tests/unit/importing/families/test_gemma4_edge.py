@@ -50,6 +50,14 @@ def test_an_import_resumes_in_the_tail_without_the_freed_tensors(tmp_path, monke
     assert (resumed.trunk, resumed.experts) == (whole.trunk, whole.experts)
 
 
+def test_the_table_and_the_layers_advance_one_progress_bar(tmp_path) -> None:
+    source, reports = HfFolder(write_hybrid(tmp_path / "m", NAME)), []
+    import_checkpoint(Store(tmp_path / "store"), source, "tiny", lambda *told: reports.append(told))
+    done, totals, parts = zip(*reports, strict=True)
+    assert ([*done], {*totals}) == (sorted(done), {source.bytes})
+    assert done[parts.index("head")] > 0
+
+
 def test_a_file_may_keep_the_unused_keys_and_values_of_the_tail() -> None:
     file = converted(NAME)
     shape = blueprint(file).shape

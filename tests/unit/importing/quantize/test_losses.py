@@ -74,6 +74,13 @@ def test_float_gates_alone_get_no_warning(add, tmp_path: Path, floats: str, what
     assert (rounded(said)[f"{what} (from F32)"], "--bits 32" in said) == (8, TRUNK in what)
 
 
+def test_the_catalogues_gemma_4_e2b_gets_no_warning(add, tmp_path: Path) -> None:
+    replica = Replica(catalogue_shape(lookup("gemma-4-e2b")))
+    said = add(replica.write(tmp_path / "m.gguf", hollow=True))
+    assert rounded(said) == {"the projection of the per-layer embeddings (from F16)": 8}
+    assert "--bits 32" not in said
+
+
 def test_float_experts_in_a_quantized_file_get_a_warning(add, tmp_path: Path) -> None:
     said = add(granite(tmp_path, "Q8_0", down="F16"))
     assert rounded(said) == {"part of the experts (from F16)": 8}
