@@ -73,8 +73,7 @@ def import_checkpoint(
         if not (isinstance(store, Staging) and store.reserved):  # a download shrinks meanwhile
             store.require_free(installed_bytes(checkpoint, precision) + len(words.json) - written)
         ngrams = ngram_import(plan, precision)
-        share = ngrams.installed_bytes / installed_bytes(checkpoint, precision) if ngrams else 0
-        of_table, of_parts = split(progress, checkpoint.bytes, share)
+        of_table, of_parts = split(progress, checkpoint.bytes, ngrams.source_bytes if ngrams else 0)
         table = ngrams.run(store, journal, of_table) if ngrams else None
         layers = _write_parts(store, plan, builder, words, table, journal, of_parts)
         drafter = draft_head.run(store, progress) if draft_head else None

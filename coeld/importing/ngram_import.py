@@ -79,6 +79,7 @@ class NgramImport:
         if rows < table.rows:
             what = f"its n-gram table has {rows} rows, and its hash needs {table.rows}"
             raise unusable(source.source, "model", what)
+        self.source_bytes = sum(source.tensors[name].bytes for name in shards)
         self.installed_bytes = table.bytes
         widths = {"Q8_0": 8, "Q4_0": 4}
         self.rounded_bits = 0 if self._type == self._kept else widths.get(self._type, 0)

@@ -14,13 +14,12 @@ def stage_of(what: str) -> str:
     return what if what in STAGES else "importing"
 
 
-def split(progress: Progress, total_bytes: int, share: float) -> tuple[Progress, Progress]:
-    """Returns the reports of two steps that fill one bar. The first takes `share` of it."""
+def split(progress: Progress, total_bytes: int, first_bytes: int) -> tuple[Progress, Progress]:
+    """Returns the reports of two steps that fill one bar. The first takes `first_bytes` of it."""
 
     def between(start: int, stop: int) -> Progress:
         return lambda done, total, what: progress(
             start + (stop - start) * done // max(total, 1), total_bytes, what
         )
 
-    middle = int(total_bytes * share)
-    return between(0, middle), between(middle, total_bytes)
+    return between(0, first_bytes), between(first_bytes, total_bytes)

@@ -247,6 +247,8 @@ class ModelDemand:
     expert_weights: int = 0
     """These count the weights in `attention_bytes` and in a lot's expert; 0 means one in each
     byte."""
+    expert_format: str = field(default="", compare=False)
+    """This is the most common tiled format of the experts' matrices, if they have one."""
     shards: int = 1
     """A layer's attention has this many shards (coeld.sizing.shares)."""
     slices: int = 1

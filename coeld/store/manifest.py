@@ -333,6 +333,9 @@ class Manifest(Record, frozen=True, dict=True):
         attention = [attention_bytes(ref) for ref in self.trunk]
         mean = ceil((sum(attention) - sum(dense)) / self.shape.layers)
         shape, mixers = self.shape, [*map(self.shape.mixer, range(self.shape.layers))]
+        formats = [
+            t.format for r in self.kinds_of_experts() for t in r.tensors.values() if t.layout
+        ]
         return ModelDemand(
             model=self.hash,
             name=self.name,
@@ -351,6 +354,7 @@ class Manifest(Record, frozen=True, dict=True):
             attention_bytes=mean if self.shape.mixers else max(attention),
             attention_weights=mixer_weights(mixers, shape.hidden, shape.shared_width, len(dense)),
             expert_weights=3 * shape.hidden * shape.expert_width,
+            expert_format=max(formats, key=formats.count, default=""),
             shards=self.shards,
             slices=self.shape.slices,
             stripes=self.shape.stripes,

@@ -75,8 +75,8 @@ def test_it_runs_in_3_gb_and_outlives_a_second_device(published, board, tmp_path
         assert len({*alone.split()}) > TOKENS // 2
         driver.start([first])
         second.start()
-        first.wait(lambda status: len(status["node"]["routes"]["group"]) == 2, JOINING_S)
         driver.drain(devices, JOINING_S)
+        first.wait(lambda status: len(status["node"]["routes"]["group"]) == 2, JOINING_S)
         assert run(first, [driver.COELD], kill_in_mid_answer) == alone
         assert not first.wait()["engine"]["stats"]["offload"]["lots"]
     assert board.oom_kills() == 0

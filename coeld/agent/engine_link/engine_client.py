@@ -124,8 +124,9 @@ class EngineClient:
         if self.kernels is None:
             return UNKNOWN
         routed = any(slot.model and slot.model.top_k for slot in self.slots)
+        formats = {slot.model.expert_format for slot in self.slots if slot.model}
         kernels = self.kernels
-        speeds = kernels.speeds(routed)
+        speeds = kernels.speeds(routed, formats.pop() if len(formats) == 1 else "")
         offers = (slot.gpu.offer(*speeds) for slot in self.slots if slot.gpu.state == "active")
         gpu, pong = next(offers, None), self._pong
         return Speeds(

@@ -1,7 +1,7 @@
 """Measures how fast the kernels of this device run, on synthetic weights.
 
 The weights are larger than most second level caches. Each kernel runs a few times and the best run
-counts. What matters most is measured first, because nothing is begun after `LIMIT_S`.
+counts. What matters most is measured first, because nothing long begins after `LIMIT_S`.
 
 A *cut* is an exchange of activations with another device. It costs more than the network takes,
 because the processor's caches are full of weights. So a row is sent over loopback after weights
@@ -35,15 +35,20 @@ from coeld.store.shape import (
     tensor_bytes,
     trunk_matrices,
 )
+from coeld.store.tile_formats import TILE_FORMATS
+from coeld.store.tiles import Tiled
 from coeld.wire.ipc.kernels import KINDS, ROWS, Kernels, Kind, Timing
 
 LIMIT_S: Final = 1.2
-"""No kernel is begun after this time, so the whole measurement takes less than 2 s."""
+"""Only FORMATS are begun after this time, so the whole measurement takes less than 2 s."""
 REPEATS: Final = 5
 RUN_S: Final = 0.08
 """One kernel with one number of rows is repeated for at most this long."""
 
 FORM: Final = MatrixFormat(8, 64)
+FORMATS: Final = ("Q4_0", "Q4_K")
+FORMAT_ROWS: Final = 4096
+"""A small matrix is enough for FORMATS, because many rows do not wait for memory."""
 WIDTH: Final = 1024
 SHAPE: Final = Shape(
     family="none",
@@ -93,7 +98,8 @@ def measure(clock_mhz: int = 0, limit_s: float = LIMIT_S, backend: Backend = "na
             made[kind] = MAKERS[kind]()
         found[kind].append(made[kind](rows))
     timings = {kind: tuple(sorted(ran, key=lambda t: t.rows)) for kind, ran in found.items()}
-    return Kernels(timings, clock_mhz, cut_us(), backend=backend)
+    formats = {fmt: _tiled_speed(fmt) for fmt in FORMATS if len(found["dense"]) > 1}
+    return Kernels(timings, clock_mhz, cut_us(), backend=backend, formats=formats)
 
 
 # ---- the kernels ----------------------------------------------------------------------------
@@ -144,6 +150,14 @@ def _dense() -> Callable[[int], Timing]:
         return Timing(rows, _best_us(lambda turn: graph.run(x)), size, size * rows)
 
     return run
+
+
+def _tiled_speed(fmt: str) -> int:
+    """Return the multiply-adds per microsecond of a dense matrix with many rows."""
+    data = np.full(TILE_FORMATS[fmt].shape(FORMAT_ROWS, WIDTH), 17, np.uint8)
+    weights, x = Weights.made({"m.w": Tiled(data, fmt)}), np.ones((ROWS[-1], WIDTH), np.float32)
+    graph = linear_graph(weights, "m", FORMAT_ROWS, WIDTH)
+    return max(1, FORMAT_ROWS * x.size // _best_us(lambda turn: graph.run(x)))
 
 
 def _experts(made: list[Weights]) -> Callable[[int], Timing]:

@@ -5,6 +5,7 @@ projections and 512 tokens of KV cache. Each has run with a few numbers of rows:
 many as in a prompt. Few rows are limited by reading weights, many by arithmetic.
 """
 
+from itertools import product
 from typing import Annotated, Any, Final, Literal, get_args
 
 from msgspec import Meta, Struct, ValidationError, convert, to_builtins
@@ -74,19 +75,24 @@ class Kernels(Struct, frozen=True):
     """This explains to people why faster kernels are not used."""
     backend: Backend = "native"
     """The experts were measured with this back end, which the device uses."""
+    formats: dict[str, Positive] = {}
+    """This has `row_mb_per_s` of dense matrices in common tiled formats, with a weight counted as a
+    byte. `timings` has 8-bit weights, which x86 without VNNI multiplies much more slowly."""
 
-    def speeds(self, routed: bool) -> tuple[int, int]:
+    def speeds(self, routed: bool, fmt: str = "") -> tuple[int, int]:
         """Return MB/s in decode, and weight bytes × rows per microsecond with many rows, of a model
         that is `routed` or dense. In ONNX Runtime, a dense model's slices run as experts do."""
-        timings = self.timings["experts" if routed or self.backend != "native" else "dense"]
-        return timings[0].mb_per_s, max(timing.row_mb_per_s for timing in timings)
+        is_dense = not routed and self.backend == "native"
+        timings = self.timings["dense" if is_dense else "experts"]
+        many = max(timing.row_mb_per_s for timing in timings)
+        return timings[0].mb_per_s, self.formats.get(fmt, many) if is_dense else many
 
     def moved(self, before: "Kernels", share: float) -> bool:
         """Whether a speed differs by more than that share of what it was."""
         return any(
             abs(now - then) > share * then
-            for routed in (False, True)
-            for now, then in zip(self.speeds(routed), before.speeds(routed), strict=True)
+            for model in product((False, True), ("", *self.formats))
+            for now, then in zip(self.speeds(*model), before.speeds(*model), strict=True)
         )
 
     def or_better(self, other: "Kernels") -> "Kernels":
@@ -99,7 +105,8 @@ class Kernels(Struct, frozen=True):
             runs = sorted(self.timings[kind] + other.timings[kind], key=lambda t: (t.rows, -t.us))
             best[kind] = tuple({timing.rows: timing for timing in runs}.values())
         cuts = [kernels.cut_us for kernels in (self, other) if kernels.cut_us]
-        return replace(self, timings=best, cut_us=min(cuts, default=0))
+        formats = dict(sorted([*self.formats.items(), *other.formats.items()]))  # the faster stays
+        return replace(self, timings=best, cut_us=min(cuts, default=0), formats=formats)
 
     def to_json(self) -> dict[str, Any]:
         found: dict[str, Any] = to_builtins(self)

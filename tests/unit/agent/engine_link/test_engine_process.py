@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import sys
+from dataclasses import replace
 from types import SimpleNamespace
 
 import psutil
@@ -15,10 +16,15 @@ from coeld.errors import FrameError, StartError
 from coeld.host.child import END_S, NICENESS, Child, start
 from coeld.host.json_lines import LINE_BYTES_MAX
 from coeld.ids import NodeId
+from coeld.store.store import Store
 from coeld.wire.ipc.events import Pong
+from coeld.wire.ipc.kernels import Kernels
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.records import MeasuredLink
+from lab.models.importing import import_file
+from lab.models.quantized import write_granite
 from lab.waiting import until_async
+from tests.fakes.fake_engine import KERNELS
 from tests.harness.engine_options import OPTIONS
 
 PREAMBLE = """
@@ -167,3 +173,14 @@ def test_the_engine_is_told_when_a_bandwidth_changes() -> None:
     for rtt_us, mb_per_s in ((300, 110), (400, 110), (400, 20)):
         client.use_links((MeasuredLink(node, rtt_us, 900, mb_per_s),))
     assert [command.mb_per_s for command in sent] == [{node: 110}, {node: 20}]
+
+
+def test_a_dense_model_is_offered_the_prefill_speed_of_its_format(tmp_path) -> None:
+    file = write_granite(tmp_path / "m.gguf", ["Q4_0"] * 12, layers=1, experts=2)
+    demand = import_file(Store(tmp_path / "store"), file, "m").demand()
+    client, offered = EngineClient(OPTIONS, lambda _event: None), []
+    client.kernels = Kernels(KERNELS.timings, formats={"Q4_0": 1700})
+    for changes in {"top_k": 0}, {"top_k": 1}, {"top_k": 0, "expert_format": "Q8_0"}:
+        client.slots[0].model = replace(demand, **changes)
+        offered.append(client.speeds.row_mb_per_s)
+    assert offered == [1700, 1000, 1000]

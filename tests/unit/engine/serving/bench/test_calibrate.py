@@ -43,7 +43,14 @@ def test_every_kernel_runs_with_every_number_of_rows_and_travels_as_json() -> No
     for routed in (False, True):
         decode, rows = found.speeds(routed)
         assert 0 < decode <= rows
+    assert (*found.formats,) == timing.FORMATS
     assert Kernels.from_json(json.loads(json.dumps(found.to_json()))) == found
+
+
+def test_a_faster_run_of_a_format_is_kept_and_published() -> None:
+    slow, fast = (Kernels(kernels().timings, formats={"Q4_0": speed}) for speed in (100, 200))
+    assert slow.or_better(fast) == fast.or_better(slow) == fast
+    assert fast.moved(slow, 0.1)
 
 
 def test_when_time_is_over_only_what_bids_need_is_measured() -> None:
