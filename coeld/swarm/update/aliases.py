@@ -26,7 +26,7 @@ def merged(*lists: Iterable[Alias]) -> Aliases:
 
 
 def targets(aliases: Iterable[Alias], models: Container[str]) -> dict[str, str]:
-    """Map each alias to its first target among `models`. A model's own name goes before an alias."""
+    """Map each alias to its first target among `models`. A model's own name takes precedence."""
     found = {a.name: [name for name in a.targets if name in models] for a in aliases}
     return {name: names[0] for name, names in found.items() if names and name not in models}
 
