@@ -17,6 +17,7 @@ import pytest
 
 from coeld.engine.model import native
 from coeld.engine.model.batch import RowCount
+from coeld.engine.model.limits import EngineLimits
 from coeld.engine.model.ort import accelerator, executor, units
 from coeld.engine.model.ort.calibration import GpuCalibration
 from coeld.engine.model.ort.client import Client
@@ -40,6 +41,8 @@ from tests.harness import swiftshader
 
 ROUNDING = 0.04
 """Logits differ: the CPU rounds activations to int8 for each matrix, the GPU otherwise or not."""
+PATIENT = EngineLimits(gpu_start_s=600, gpu_calibration_s=600)
+"""SwiftShader compiles and computes on the host's CPU, which may be busy."""
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -64,7 +67,8 @@ def cpu(moe):
 
 @pytest.fixture(scope="module")
 def gpu(moe):
-    with closing(Device(*moe, A, moe[0].demand().lots())) as device, closing(device.model.gpu):
+    device = Device(*moe, A, moe[0].demand().lots(), limits=PATIENT)
+    with closing(device), closing(device.model.gpu):
         device.model.use_gpu("on")
         assert device.model.gpu.status.state == "active", device.model.gpu.status.reason
         yield device
@@ -84,7 +88,7 @@ def passes(request) -> tuple[int, int]:
 
 
 def opened(manifest, store, requantized=()) -> OpenModel:
-    model = OpenModel(manifest, store)
+    model = OpenModel(manifest, store, limits=PATIENT)
     model.hold_everything(requantized)
     return model
 
@@ -299,7 +303,7 @@ def test_large_matrices_and_many_experts_take_several_runs(tmp_path, monkeypatch
 
 @pytest.mark.slow
 def test_experts_on_disk_stay_on_the_cpu_beside_those_on_the_gpu(moe) -> None:
-    model = OpenModel(*moe)
+    model = OpenModel(*moe, limits=PATIENT)
     with closing(model.offloader):
         model.hold_everything(budget_bytes=moe[0].weights_bytes * 3 // 4)
         assert_like_the_cpu(model)

@@ -38,3 +38,7 @@ class EngineLimits:
     """A device that has failed gets no copies for this long, or until the route table changes."""
     copy_retry_s_max: float = 300.0
     """The time doubles up to this while it keeps missing deadlines, which delays other copies."""
+
+    gpu_start_s: float = 15.0
+    gpu_calibration_s: float = 40.0
+    """Opening a model waits for both, for each provider."""

@@ -114,7 +114,7 @@ class OpenModel:
         if table := manifest.ngram_table:
             check_type(table)
             self.scheduler.ngrams = RowPrefetcher(table, store, self.peers)
-        self.gpu = Accelerator(manifest, self.runner.gpu)
+        self.gpu = Accelerator(manifest, self.runner.gpu, limits)
         self._cpu_provider: CpuProvider | None = None
 
     def configure(self, options: EngineOptions, kernels: Callable[[], Kernels]) -> None:

@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
+from coeld.engine.model.limits import EngineLimits
 from coeld.engine.model.native import structs
 from coeld.engine.model.ort.calibration import GpuCalibration, workloads
 from coeld.engine.model.ort.client import DEADLINE_S, Client
@@ -30,9 +31,6 @@ from coeld.wire.ipc.gpu import GpuStatus, GpuTraffic, State
 
 log = logging.getLogger(__name__)
 
-START_S: Final = 15.0
-CALIBRATION_S: Final = 40.0
-"""Opening a model waits for both, for each provider."""
 RETRY_S: Final = (30.0, 3600.0)
 """These are the first and the longest pause after a failure; it doubles each time."""
 DEDICATED_RESERVE_BYTES: Final = 750_000_000
@@ -42,9 +40,9 @@ DEDICATED_RESERVE_BYTES: Final = 750_000_000
 class Accelerator:
     """Starts, watches and restarts the GPU worker. Any thread may call it."""
 
-    def __init__(self, manifest: Manifest, hooks: structs.GpuHooks) -> None:
+    def __init__(self, manifest: Manifest, hooks: structs.GpuHooks, limits: EngineLimits) -> None:
         """Nothing happens until `start`. `hooks` is the struct that the model's passes point to."""
-        self._manifest, self._hooks = manifest, hooks
+        self._manifest, self._hooks, self._limits = manifest, hooks, limits
         self.layers: int | None = None
         """A measurement may restrict the GPU to so many first layers, without the head."""
         self.providers = gpu_providers()
@@ -132,11 +130,11 @@ class Accelerator:
 
     def _calibrate(self) -> None:
         self._starting = Client(self._provider)
-        self._starting.deadline_s = START_S
+        self._starting.deadline_s = self._limits.gpu_start_s
         executor = self._connect(self._starting, GpuTraffic())
         hooks = structs.GpuHooks(self._hooks.linear, self._hooks.experts, 1, 1)
         self.curves = GpuCalibration(executor, hooks, self._check).measure(
-            self._manifest, CALIBRATION_S
+            self._manifest, self._limits.gpu_calibration_s
         )
         executor.traffic, executor.client.deadline_s = self.traffic, DEADLINE_S
         experts, least = workloads(self._manifest)["experts"], 0.0 if self._forced else 1.0
