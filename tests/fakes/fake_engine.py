@@ -170,6 +170,7 @@ class FakeEngine:
             del self.requests[ident]
             done = Done(
                 finish_reason="stop" if word is None and job.mode != "full" else "length",
+                context_limit="8 tokens." if job.mode == "full" else "",
                 completion_tokens=job.sent,
                 prompt_tokens=7,
                 cached_tokens=0,

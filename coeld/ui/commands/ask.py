@@ -194,11 +194,9 @@ def show(
         print("coeld: the answer only repeats itself, and was ended.", file=sys.stderr)
     elif reason == "length" and usage.get("completion_tokens") != max_tokens:
         limit = usage.get("x_coeld", {}).get("context_limit")
-        advice = f"It holds {limit}" if limit else "Ask for less."
-        print(
-            f"coeld: the context is full: the answer ends here, unfinished. {advice}",
-            file=sys.stderr,
-        )
+        full = f"the context is full: the answer ends here, unfinished. It holds {limit}"
+        other = "the answer ends at its default length, unfinished. Raise --max-tokens."
+        print(f"coeld: {full if limit else other}", file=sys.stderr)
     if usage and (stats or sys.stderr.isatty()):
         text = "\n".join(stats_lines(usage, stats))
         print(f"\x1b[2m{text}\x1b[0m" if sys.stderr.isatty() else text, file=sys.stderr)
