@@ -94,6 +94,7 @@ def test_scripts_and_old_programs_work_after_outages(folder: Path) -> None:
         )
         print(matching, free)
         jsonschema.validate(matching, SCHEMA)
-        assert (matching["euros"], type(free)) == (41, dict)
+        assert matching["euros"] == 41
+        assert "Rita" in str(free)
         assert replay(devices[0], GRANITE) == []
         assert "The MQTT broker" in devices[0].status()["verdict"]["summary"]

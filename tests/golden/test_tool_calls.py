@@ -1,5 +1,6 @@
 """Tool calls of a trained model. Granite does not use the marker that its template documents."""
 
+import json
 from collections.abc import Callable
 from typing import Any
 
@@ -8,7 +9,7 @@ import pytest
 from coeld.engine.core.pass_times import PassTimes
 from coeld.engine.serving.answer import request_for
 from coeld.engine.serving.open_model import OpenModel
-from coeld.wire.requests import Call, GenerationRequest, Message, Tool
+from coeld.wire.requests import Call, GenerationRequest, Message, OutputFormat, Tool
 from tests.conftest import GRANITE
 from tests.harness.chat_models import CONTEXT, CollectedAnswer
 
@@ -46,6 +47,13 @@ def test_two_cities_give_two_calls(ask, choice: str) -> None:
     heard = ask("What time is it in Lima and in Cairo?", tools=TOOLS, tool_choice=choice)
     assert heard.calls == [("get_time", {"city": "Lima"}), ("get_time", {"city": "Cairo"})]
     assert (heard.text, heard.reason) == ("", "tool_calls")
+
+
+@pytest.mark.slow
+def test_an_object_without_a_schema_is_not_left_empty(ask) -> None:
+    question = "Who pays, and how much? Answer in JSON.\n\nRita pays 41 euros for the lunch."
+    heard = ask(question, form=OutputFormat(kind="json_schema", value={}))
+    assert "Rita" in json.loads(heard.text).values()
 
 
 @pytest.mark.slow

@@ -34,6 +34,12 @@ TEXT: Final = "/(?s:.*)/"
 CALL_ID: Final = "[a-zA-Z0-9]{9}"
 SPACED: Final = JSON_OPTIONS | {"item_separator": ", ", "key_separator": ": "}
 """Most models were trained to write JSON like this; gpt-oss omits the spaces."""
+INDENTED: Final = JSON_OPTIONS | {
+    "whitespace_pattern": r"[ \t\n]{1,24}",
+    "item_separator": ",",
+    "key_separator": ":",
+}
+"""This is for any object. A model that wants a line break after `{` would otherwise write `{}`."""
 
 
 def grammar_of(expected: Expected, marks: Mapping[str, int]) -> str:
@@ -48,6 +54,7 @@ def grammar_of(expected: Expected, marks: Mapping[str, int]) -> str:
 
 def _form(form: OutputFormat, options: Mapping[str, Any]) -> dict[str, Any]:
     if form.kind == "json_schema":
+        options = INDENTED if form.value == {"type": "object"} else options
         return {"name": "form", "json_schema": form.value | {"x-guidance": options}}
     return {"name": "form", "lark_grammar": form.value}
 

@@ -1,6 +1,7 @@
 """Structured output and required calls stay valid when the model loops or slips."""
 
 import json
+import re
 from random import Random
 from typing import Any
 
@@ -167,3 +168,10 @@ def test_mending_delivers_a_required_call_whenever_the_plain_grammar_does(
                 patch.setattr(CallMask, "forbid", Mask.forbid)
                 assert not insisting(text, ask, output).calls, f"seed={seed}: {output!r}"
     assert delivered >= count / 2
+
+
+@pytest.mark.parametrize("loop", [" ", "\n", "1,\n  "])
+def test_an_indented_object_that_loops_is_closed(family, loop: str) -> None:
+    heard = insisting(family("granite"), formed({}), '{\n  "a": [\n' + loop * 2000, "}")
+    assert (heard.reason, [*json.loads(heard.text)]) == ("stop", ["a"])
+    assert not re.search(r"\s{25}", heard.text)
