@@ -8,6 +8,7 @@ from random import Random
 
 from coeld import state_files
 from coeld.errors import BadModelFile
+from coeld.host.places import SOCKET_RECORD
 from coeld.store.manifest import parse_manifest
 
 KINDS = "emptied", "zeroed", "cut", "flipped"
@@ -30,7 +31,8 @@ def damage(path: Path, kind: str, rng: Random) -> None:
 
 
 def files_in(*folders: Path) -> list[Path]:
-    found = (path for folder in folders for path in sorted(folder.rglob("*")))
+    """Leaves out locks and the record of the socket, which each start writes anew."""
+    found = (p for folder in folders for p in sorted(folder.rglob("*")) if p.name != SOCKET_RECORD)
     return [path for path in found if path.is_file() and path.stat().st_size]
 
 
