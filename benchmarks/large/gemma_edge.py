@@ -11,6 +11,7 @@ import resource
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache, reduce
 from pathlib import Path
 from statistics import median
 
@@ -18,15 +19,18 @@ import numpy as np
 import psutil
 
 from benchmarks.single.bench_engines import GEN_TOKENS, output, run_coeld
+from coeld.engine.serving.bench import calibrate
 from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.open_model import OpenModel
 from coeld.importing.formats.gguf import GgufFile
 from coeld.importing.sources.catalogue import lookup
 from coeld.planning.fit import catalogue_shape
 from coeld.store.store import Store
+from coeld.wire.ipc.kernels import Kernels
 from lab.daemons import driver
 from lab.daemons.driver import COELD, Device
 from lab.daemons.group import Chat
+from lab.daemons.lab_swarm import MEASUREMENTS
 from lab.models.replicas import Replica, word_tokenizer
 
 NAME, PROMPT_TOKENS, LONG_TOKENS = "gemma-4-e2b", 512, 8000
@@ -45,6 +49,15 @@ def speeds(device: Device, prompt_tokens: int) -> tuple[float, float]:
     chat = Chat(device, TOKENS[:prompt_tokens], GEN_TOKENS, WAIT_S, cache_prompt=False, top_k=64)
     details = chat.finish().details
     return prompt_tokens / details["prefill_s"], details["decode_tokens_per_s"]
+
+
+@cache
+def calibration(cores: int) -> str:
+    """Return the best of a few measurements, as an engine has them after a while. Devices that
+    measured side by side would differ by the host's noise, and get unequal shares."""
+    here = calibrate.conditions(cores) | {"cores": cores}
+    best = reduce(Kernels.or_better, (calibrate.measure(here)[0] for _ in range(MEASUREMENTS)))
+    return json.dumps({"depends_on": here, "value": best.to_json()})
 
 
 class Benchmark:
@@ -138,7 +151,9 @@ class Benchmark:
         ):
             for device, own in zip(devices, cpus, strict=True):
                 device.prefix = "taskset", "-c", own
-                device.set(engine={"threads": len(own.split(",")), "speculation": "off"})
+                cores = len(own.split(","))
+                (device.state / "calibration.json").write_text(calibration(cores))
+                device.set(engine={"threads": cores, "speculation": "off"})
                 device.start()
             driver.drain(devices)
             speeds(devices[0], 8)

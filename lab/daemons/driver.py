@@ -71,7 +71,8 @@ def slowed(kernels: Kernels, factor: float) -> Kernels:
         kind: [replace(run, us=round(factor * run.us)) for run in runs]
         for kind, runs in kernels.timings.items()
     }
-    return replace(kernels, timings=timings)
+    formats = {fmt: max(1, round(speed / factor)) for fmt, speed in kernels.formats.items()}
+    return replace(kernels, timings=timings, formats=formats)
 
 
 @dataclass(eq=False)

@@ -123,8 +123,9 @@ class EngineClient:
         """Return the speeds of the kernels that the open models use."""
         if self.kernels is None:
             return UNKNOWN
-        routed = any(slot.model and slot.model.top_k for slot in self.slots)
-        formats = {slot.model.expert_format for slot in self.slots if slot.model}
+        models = [slot.model for slot in self.slots if slot.model]
+        routed = any(model.used < model.experts for model in models)
+        formats = {model.expert_format for model in models}
         kernels = self.kernels
         speeds = kernels.speeds(routed, formats.pop() if len(formats) == 1 else "")
         offers = (slot.gpu.offer(*speeds) for slot in self.slots if slot.gpu.state == "active")

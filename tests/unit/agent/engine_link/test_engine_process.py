@@ -180,7 +180,7 @@ def test_a_dense_model_is_offered_the_prefill_speed_of_its_format(tmp_path) -> N
     demand = import_file(Store(tmp_path / "store"), file, "m").demand()
     client, offered = EngineClient(OPTIONS, lambda _event: None), []
     client.kernels = Kernels(KERNELS.timings, formats={"Q4_0": 1700})
-    for changes in {"top_k": 0}, {"top_k": 1}, {"top_k": 0, "expert_format": "Q8_0"}:
+    for changes in {"top_k": demand.experts}, {"top_k": 1}, {"top_k": 0, "expert_format": "Q8_0"}:
         client.slots[0].model = replace(demand, **changes)
         offered.append(client.speeds.row_mb_per_s)
     assert offered == [1700, 1000, 1000]
