@@ -37,7 +37,7 @@ NAME, PROMPT_TOKENS, LONG_TOKENS = "gemma-4-e2b", 512, 8000
 TOKENS = np.random.default_rng(0).integers(300, 250_000, LONG_TOKENS).tolist()
 PARTS = "logits", "peer", "ranks", "plan", "memory"
 ATTENTIONS = "flash", "plain"
-BUDGET_MB, WAIT_S = 2000, 1200
+BUDGET_MB, WAIT_S, ANSWERS = 2000, 1200, 3
 
 
 def show(what: str, values: Sequence[float]) -> None:
@@ -103,10 +103,15 @@ class Benchmark:
             show(f"{phase}, ratio to the better", ours / max(peers, key=median))
 
     def ranks(self) -> None:
-        with self._swarm("0") as (one,), self._swarm("0", "1") as (two, _):
-            if len(two.wait()["node"]["routes"]["group"]) != 2:
-                raise driver.Failed("the two devices have not formed a group")
-            runs = np.array([[speeds(each, 256) for each in (one, two)] for _ in self._rounds])
+        """Only one swarm runs at a time, because an idle device measures its kernels again."""
+
+        def measured(*cpus: str) -> np.ndarray:
+            with self._swarm(*cpus) as (first, *others):
+                if others and not first.wait()["node"]["routes"]["group"]:
+                    raise driver.Failed("the devices have not formed a group")
+                return np.median([speeds(first, 256) for _ in range(ANSWERS)], axis=0)
+
+        runs = np.array([[measured("0"), measured("0", "1")] for _ in self._rounds])
         for phase, (alone, together) in zip(("prefill", "decode"), runs.T, strict=True):
             show(f"{phase}, one core", alone)
             show(f"{phase}, two ranks over one", together / alone)
