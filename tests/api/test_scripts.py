@@ -35,7 +35,7 @@ REFUSALS = {
     "key remove absent": "absent",
     "key add ''": "name",
     "invite --revoke absent": "swarm",
-    f"join nonsense --at 127.0.0.1:{CLOSED_PORT}": "code",
+    "join nonsense --at localhost": "code",
     "leave": "no swarm",
     "remove absent": "swarm",
     "auction --model absent": "absent",
