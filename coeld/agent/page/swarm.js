@@ -111,7 +111,6 @@ function renew(id, told, nodes) {
 
 /** Grey the panel, and remove all figures that would pass for live ones. */
 function showStale(error) {
-  before = null;
   travel(false);
   document.body.classList.add("stale");
   byId("speed").textContent = "?";
