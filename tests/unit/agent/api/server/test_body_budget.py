@@ -88,6 +88,9 @@ class Models:
     def defaults(self, *_: Any) -> Defaults:
         return Defaults()
 
+    def choice(self, _: str) -> None:
+        return None
+
     async def generate(self, *_: Any) -> AsyncIterator[AnswerEvent]:
         yield Admitted(1)
         await asyncio.Event().wait()
