@@ -217,7 +217,8 @@ def interrupt_import(store: Store, *words: str, after: int = 30) -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         before_each_blob(patch, count)
-        assert add(store, *words) is None
+        with pytest.raises(KeyboardInterrupt):
+            add(store, *words)
 
 
 def test_an_interrupted_import_downloads_nothing_twice(hub, store, gguf, expected) -> None:
