@@ -97,8 +97,9 @@ def test_every_shipped_shape_divides_evenly_unless_its_experts_are_too_narrow(na
             mean_ns = 1000 * found.parts * shape.top_k / devices
             excess = busiest_ns(choice, [1 / devices] * devices, [1000] * devices) / mean_ns
             if shape.experts == 1 or shape.expert_width >= 1024:
-                # gpt-oss chooses only 4 experts, and its 90 blocks make 6 stripes.
-                assert excess <= (1.2 if name.startswith("gpt-oss") else 1.15), (block, devices)
+                # These choose only 4 experts, and their widths make 6 stripes.
+                has_few_parts = name.startswith(("gpt-oss", "LFM2.5-24B"))
+                assert excess <= (1.2 if has_few_parts else 1.15), (block, devices)
         for width in shape.shared_width, shape.dense_width:
             parts = width and shared_slice_count(width, block)
             assert not width or Division(parts, width // parts).even or parts == width // block
