@@ -25,7 +25,7 @@ def run(*words: str) -> int:
     parser = argparse.ArgumentParser()
     model_command.add_arguments(parser)
     args = parser.parse_args(words)
-    status: int = args.run(args)
+    status: int = args.run(args) or 0
     return status
 
 
