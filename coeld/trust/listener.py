@@ -100,9 +100,11 @@ class SwarmListener:
         self._table_exchange = table_exchange
         try:
             async with asyncio.TaskGroup() as self._tasks:
-                await self._accept(self._socket)
+                try:
+                    await self._accept(self._socket)
+                finally:
+                    self._tasks = None  # it takes no new task while the others end
         finally:
-            self._tasks = None
             self._abort_http()
             while self._accepted:
                 self._accepted.pop().close()

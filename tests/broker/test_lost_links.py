@@ -210,3 +210,19 @@ def test_freed_buffers_are_returned_although_there_is_no_garbage(monkeypatch) ->
     for pauses in 1, 1.5, 2:
         collector.poll(pauses * garbage.PAUSE_S)
     assert len(trims) == 2
+
+
+def test_a_bus_that_is_stopping_opens_no_further_link() -> None:
+    async def scenario() -> None:
+        async with Station(1).on_air() as one:
+            bus = Station(2, seeds=[("127.0.0.1", one.bus.port)]).bus
+            await bus.start()
+            running = asyncio.create_task(bus.run())
+            await until_async(lambda: any(link.up for link in bus._links.values()))
+            running.cancel()
+            await asyncio.sleep(0)  # its link now begins to close
+            bus.introduce(("localhost", one.bus.port))
+            await asyncio.wait([running])
+            assert not bus._links
+
+    asyncio.run(scenario())

@@ -133,23 +133,27 @@ class ControlBus:
 
     async def run(self) -> None:
         """Keep all links up until cancelled; then close everything."""
-        collector = Collector(self._clock())
         try:
-            async with asyncio.TaskGroup() as group:
-                self._group = group
-                for broker in self._brokers:
-                    self._listen_at(broker[:2], give_up_s=None, external=broker)
-                for address in filter(None, self._wanted.values()):  # they came since `start`
-                    self._listen_at(address, give_up_s=GIVE_UP_S)
-                while True:  # seeds are an introduction: return to them when no device is reached
-                    if self._broker and not any(link.node for link in self._links.values()):
-                        await self._listen_at_seeds()
-                    await asyncio.sleep(aligned_delay_s(SEED_CHECK_S))
-                    collector.poll(self._clock())
+            async with asyncio.TaskGroup() as self._group:
+                try:
+                    await self._keep_links()
+                finally:
+                    self._group = None  # it takes no new task while its links close
         finally:
-            self._group = None
             if self._broker:
                 await self._broker.stop()
+
+    async def _keep_links(self) -> None:
+        collector = Collector(self._clock())
+        for broker in self._brokers:
+            self._listen_at(broker[:2], give_up_s=None, external=broker)
+        for address in filter(None, self._wanted.values()):  # they came since `start`
+            self._listen_at(address, give_up_s=GIVE_UP_S)
+        while True:  # seeds are an introduction: return to them when no device is reached
+            if self._broker and not any(link.node for link in self._links.values()):
+                await self._listen_at_seeds()
+            await asyncio.sleep(aligned_delay_s(SEED_CHECK_S))
+            collector.poll(self._clock())
 
     async def publish(self, message: Message) -> None:
         await self._post(self._topics.everybody(self._me), encode(message))
