@@ -134,8 +134,8 @@ class JobRunner:
 
     def _start(self, command: SlotRequest, reply: Reply) -> None:
         with RequestBoundary(reply.fail):
-            has_begun = isinstance(command, Generate) and command.ask.ticket.has_begun
-            model = self._ready_model(has_begun)
+            relayed = command.ask.relayed if isinstance(command, Generate) else None
+            model = self._ready_model(relayed is not None and relayed.prompt_crc is not None)
             work, table = _work_of(command), model.board.table
             if table and work.trace_id in table.fatal_requests:
                 raise FatalRequest
@@ -181,14 +181,14 @@ class JobRunner:
                 reply.send(result)
             self._schedule(next_step)
 
-    def _ready_model(self, has_begun: bool = False) -> OpenModel:
-        """Return the model if it can take another request. An answer that another coordinator has
-        begun waits for missing devices, like any running answer. Raises CoeldError."""
+    def _ready_model(self, was_admitted: bool = False) -> OpenModel:
+        """Return the model if it can take another request. A request that another coordinator has
+        admitted waits for missing devices, like any running answer. Raises CoeldError."""
         model = self.model
         if model is None:
             raise NoModel("No model is open on this device yet: see `coeld status`.")
         table = model.board.table
-        if table is not None and table.missing_bytes and not has_begun:
+        if table is not None and table.missing_bytes and not was_admitted:
             raise not_covered(table.missing_bytes)
         if not model.text.loaded:
             with self.pausing():
