@@ -1,6 +1,8 @@
 """A pytest plugin that records each test, and leaves out those that are recorded as passed.
 
 python -m pytest -p scripts.release.recorder --record=FILE
+
+pytest explains failures only at its end, so they also go to failures.txt beside FILE at once.
 """
 
 import time
@@ -54,6 +56,9 @@ class Recorder:
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if not report.passed and not hasattr(report, "wasxfail"):
             self._outcome = _outcome(report)
+        if report.failed and not hasattr(report, "node"):  # which marks a worker's report
+            with self._path.with_name("failures.txt").open("a") as file:
+                file.write(f"==== {report.nodeid}\n{report.longreprtext}\n{report.capstdout}\n")
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Iterator[None]:
