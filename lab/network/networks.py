@@ -47,6 +47,10 @@ class Adapter:
     medium: Medium
     connected: bool = True
 
+    @property
+    def mac(self) -> str:
+        return f"02:77:00:00:{self.network.number:02x}:{int(self.port):02x}"
+
     def pull(self, silently: bool = False) -> None:
         """Nothing passes any more; addresses and routes stay. The adapter loses its carrier, or
         `silently` keeps it, as when a switch further away loses power."""
@@ -89,7 +93,7 @@ class Network:
         self.lab, self.medium = lab, medium
         self.adapters: list[Adapter] = []
         made = send_command(lab.name, {"do": "network", "profile": asdict(medium.profile)})
-        self._number: int = made["network"]
+        self.number: int = made["network"]
 
     def attach(
         self,
@@ -120,7 +124,7 @@ class Network:
             Path(f"/proc/sys/net/ipv4/conf/{name}/rp_filter").write_text("2")
         self.lab.ip(
             device,
-            f"link set {name} address 02:77:00:00:{self._number:02x}:{int(adapter.port):02x}",
+            f"link set {name} address {adapter.mac}",
             f"link set {name} addrgenmode {'eui64' if link_local else 'none'}",
             f"link set {name} multicast {'on' if multicast else 'off'} up",
         )
@@ -142,4 +146,4 @@ class Network:
 
     def send_command(self, verb: str, **values: Any) -> dict[str, Any]:
         """Sends the switch one command about this network."""
-        return send_command(self.lab.name, {"do": verb, "network": self._number, **values})
+        return send_command(self.lab.name, {"do": verb, "network": self.number, **values})

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import product
 from typing import Final, Protocol
 
 import psutil
@@ -20,7 +21,7 @@ from coeld.agent.paths.greetings import Greeting
 from coeld.agent.paths.peer import IDLE_S, PeerPaths, Surroundings
 from coeld.errors import ConfigError
 from coeld.host.address import AdapterKind, LocalAddress, parse_ip, source_for
-from coeld.host.tcp import Address
+from coeld.host.tcp import Address, begin_connect
 from coeld.ids import NodeId
 from coeld.settings.network import split_address
 from coeld.trust.credentials import Credentials
@@ -139,6 +140,7 @@ class PathFinder:
     def moved(self, local: Sequence[LocalAddress]) -> None:
         """This machine's addresses or routes have changed."""
         before, self._local = self._local, local
+        _correct_arp_caches({*before} - {*local}, local)
         for peer in self._peers.values():
             peer.refresh(retry=before != local)
             if before != local:
@@ -215,3 +217,15 @@ class PathFinder:
             loaded = total - before > LOADED_BYTES_PER_S * (now - counted_at)
             self._traffic[adapter] = now, total, loaded
         return loaded
+
+
+def _correct_arp_caches(lost: Iterable[LocalAddress], kept: Iterable[LocalAddress]) -> None:
+    """Linux answers ARP for all its addresses on every adapter, so for a minute others may send
+    Wi-Fi's packets to a cable that is out. Any ARP request from Wi-Fi corrects that, and a
+    connection to our own lost address causes one without privileges."""
+    discard_port = 9
+    for old, other in product(lost, kept):
+        ip = old.interface.ip
+        if ip.version == 4 and ip in other.interface.network and other.adapter != old.adapter:
+            with contextlib.suppress(OSError):
+                begin_connect((f"{ip}%{other.adapter}", discard_port)).close()
