@@ -18,7 +18,7 @@ from coeld.host.address import AdapterKind
 
 RTT_SAMPLES: Final = 16
 BURSTS: Final = 3
-"""Each path is measured with this many bursts, once, and only where there is a choice."""
+"""Each path is measured with this many bursts, where there is a choice."""
 OVERHEAD_S: Final = 0.0005
 """Software adds this to every message. Differences well below it do not matter."""
 WEIGHTS: Final = {AdapterKind.CABLE: 1.0, AdapterKind.WIFI: 1.5, AdapterKind.TUNNEL: 2.25}
@@ -67,6 +67,11 @@ class Path:
     @property
     def measured(self) -> bool:
         return len(self.transfers_s) >= BURSTS
+
+    def needs_burst(self, current: "Path | None") -> bool:
+        """A path of a better kind than the one in use is measured again and again: its first bursts
+        may have met a queue."""
+        return not self.measured or (current is not None and self.kind < current.kind)
 
     def cost(self, with_transfer: bool) -> float:
         transfer_s = min(self.transfers_s) if with_transfer else 0.0

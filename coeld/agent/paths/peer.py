@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from coeld.agent.paths import greetings, probes
 from coeld.agent.paths.candidates import PathCandidate
-from coeld.agent.paths.choice import Path, choose, contenders, patience_s
+from coeld.agent.paths.choice import BURSTS, Path, choose, contenders, patience_s
 from coeld.agent.paths.greetings import Greeting
 from coeld.agent.support.tasks import wait_at_most
 from coeld.host.address import AdapterKind, parse_ip, resolve
@@ -286,8 +286,8 @@ class PeerPaths:
             if not path.works:
                 path.greeting = True
                 await self._verify(path, sock)
-            elif self._competes(path) and not path.measured:
-                path.transfers_s.append(await probes.transfer_s(sock))
+            elif self._competes(path) and path.needs_burst(self.current):
+                path.transfers_s = [*path.transfers_s, await probes.transfer_s(sock)][-BURSTS:]
 
     async def _send_greeting(self, path: Path) -> None:
         """Runs beside the probes, which a stalled process at the other end must not hold up."""

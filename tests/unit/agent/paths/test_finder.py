@@ -11,9 +11,12 @@ from msgspec import to_builtins
 from starlette.applications import Starlette
 
 from coeld.agent.paths import peer, probes
+from coeld.agent.paths.candidates import PathCandidate
+from coeld.agent.paths.choice import BURSTS
 from coeld.agent.paths.finder import PathFinder
 from coeld.agent.paths.greetings import Greeting
 from coeld.diagnosis.checks import network
+from coeld.host.address import AdapterKind
 from coeld.host.async_tcp import connect
 from coeld.trust.listener import SwarmListener
 from coeld.wire.records import DeviceRecord
@@ -177,5 +180,27 @@ def test_a_burst_is_taken_whole_and_nonsense_ends_a_greeting(make) -> None:
                 assert await reader.read() == b""
             writer.transport.abort()
             assert b.finder.table() == {}
+
+    uvloop.run(main())
+
+
+def test_a_cable_whose_first_bursts_met_a_queue_is_measured_again(make) -> None:
+    async def main() -> None:
+        a, b = make("a", "127.0.0.1"), make("b", "127.0.0.2", "127.0.0.3")
+        ways = ("eth0", AdapterKind.CABLE), ("wlan0", AdapterKind.WIFI)
+        a.finder._candidates = lambda to: [PathCandidate(to, *ways[b.addresses.index(to)])]
+        async with running(a, b):
+            a.finder.hint(b.node, b.addresses[0])
+            paths = a.finder._peers[b.node]
+            await until_async(lambda: sum(path.measured for path in paths._paths) == 2)
+            cable, wifi = paths._paths
+            cable.remote_kind = wifi.remote_kind = AdapterKind.CABLE
+            cable.transfers_s, paths.current = [probes.BURST_S] * BURSTS, wifi
+
+            def has_returned() -> bool:
+                paths._wake(paths._probers[cable.candidate])
+                return paths.current is cable
+
+            await until_async(has_returned)
 
     uvloop.run(main())
