@@ -16,6 +16,8 @@ BENCHMARKS = {
     "single.file_types": "trained Granite in each of llama.cpp's types: size and logits",
     "single.kv_accuracy": "what the 8-bit KV cache costs a trained model",
     "distributed.swarm": "a model over several devices in the lab (root)",
+    "distributed.rpc": "one, two and four devices, beside llama.cpp's RPC back end (root)",
+    "distributed.sharing": "two daemons on a core each, beside one with two threads",
     "distributed.scaling": "what two and four devices gain over one (root)",
     "distributed.drafts": "what a draft head gains, and where a pass's time goes (root)",
     "distributed.penalties": "what the default presence and repetition penalties cost a group",

@@ -17,9 +17,6 @@ dense Qwen3-4B in the same way, with the types of its Q4_K_M file.
 The prompt is English prose. End-of-sequence tokens are suppressed, so all answers are equally long.
 Before each answer, one device like the first gives the same answer alone: ratios are medians of
 these pairs.
-
-If LLAMA_BENCH names a llama-bench built with RPC, llama.cpp runs --gguf in the same lab: a server
-with one thread on each device, llama-bench on the first.
 """
 
 import argparse
@@ -28,7 +25,6 @@ import math
 import os
 import re
 import signal
-import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -71,7 +67,6 @@ ENGINE = {"context_tokens": CONTEXT_TOKENS, "requests_max": 16}
 PI_SPEED = 0.75
 """This share of a recent server's core decodes at least as fast as a Raspberry Pi 5."""
 SPEED_HELP = "of each device, in host cores; a Pi 5 is 11.4 over the GB/s of one core's decode"
-RPC_PORT = 50052
 ANSWER_S_MAX = 240.0
 LATE_SHARE_MAX = 0.02
 """A warning is printed if threads lose more than this share of an answer's time to the host."""
@@ -110,8 +105,8 @@ class Runs:
 
     def _speed(self, phase: str) -> str:
         values = [getattr(answer, phase) for answer in self.answers]
-        times = f", × {self.ratio(phase):.2f}" if self.alone else ""
-        return f"{median(values):.1f} ({min(values):.1f} to {max(values):.1f}){times}"
+        ratio = self.ratio(phase)
+        return f"{median(values):.1f} ({min(values):.1f} to {max(values):.1f}), × {ratio:.2f}"
 
     def _account(self) -> str:
         accounts = [answer.account for answer in self.answers]
@@ -239,25 +234,6 @@ def compare(device: LabDevice, alone: LabDevice, request: dict, streams: int, ru
     runs.memory.append(memory_of(device.lab))
 
 
-def run_llama(lab: Lab, program: Path, arguments: argparse.Namespace) -> Answer:
-    """llama-bench on the first device, RPC servers on all."""
-    folder = program.parent
-    server = next(p for name in ("rpc-server", "ggml-rpc-server") if (p := folder / name).exists())
-    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    for name, ip in lab.addresses.items():
-        lab.start(name, [server, "-H", ip, "-p", RPC_PORT, "-t", "1"], **quiet)
-    lab.clock.sleep(1)
-    where = ",".join(f"{ip}:{RPC_PORT}" for ip in lab.addresses.values())
-    command = [program, "-m", arguments.gguf, "-t", "1", "-p", arguments.prompt]
-    command += ["-n", arguments.tokens, "-r", "2", "-ngl", "99", "--rpc", where, "-o", "json"]
-    process = lab.start(next(iter(lab.addresses)), command, **quiet | {"stdout": subprocess.PIPE})
-    out, _ = process.communicate()
-    if process.returncode:
-        raise driver.Failed(f"{program} ended with {process.returncode}")
-    speeds = {bool(row["n_gen"]): float(row["avg_ts"]) for row in json.loads(out)}
-    return Answer(decode=speeds[True], prefill=speeds[False])
-
-
 def words(text: str) -> list[str]:
     return text.split(",")
 
@@ -272,7 +248,6 @@ def parse() -> argparse.Namespace:
     add("--model", default=driver.GRANITE, help="a name, or its unique prefix")
     add("--text", type=Path, default=TEXT, help="where the prompt is taken from")
     add("--vocabulary", help="whose tokenizer to use for a model without one")
-    add("--gguf", type=Path, help="the same model for llama.cpp")
     add("--devices", type=lambda text: [*map(int, words(text))], default=[2, 4])
     add("--profiles", type=words, default=["lan"], help=f"of {', '.join(PROFILES)}, rooms")
     add("--modes", type=words, default=["auto"], help=f"of {', '.join(MODES)}")
@@ -342,18 +317,11 @@ def run(
     manifest: Manifest, request: dict, arguments: argparse.Namespace
 ) -> dict[tuple[str, int, str], Runs]:
     """By profile, number of devices and mode."""
-    llama = ["llama"] if arguments.gguf and os.environ.get("LLAMA_BENCH") else []
-    settings = product(arguments.profiles, arguments.devices, arguments.modes + llama)
+    settings = product(arguments.profiles, arguments.devices, arguments.modes)
     found = {setting: Runs() for setting in settings}
     with swarm(manifest, request, machines_of(arguments, 1)) as alone:
         for (profile, count, mode), runs in [*found.items()] * arguments.rounds:
             machines, dilation = machines_of(arguments, count), arguments.dilation
-            if mode == "llama":
-                names, links = [f"d{n}" for n in range(count)], PROFILES.get(profile)
-                with Lab(names, links or PROFILES["lan"], 0, machines, dilation) as lab:
-                    wire(lab, profile)
-                    runs.answers.append(run_llama(lab, Path(os.environ["LLAMA_BENCH"]), arguments))
-                continue
             with swarm(manifest, request, machines, profile, mode, arguments.room, dilation) as one:
                 for _ in range(arguments.repeats):
                     compare(one, alone, request, arguments.answers, runs)

@@ -1,36 +1,31 @@
 """Gemma 4 E2B with the published file's tensors and random weights.
 
-The parts `logits` and `peer` need LLAMA_CPP_PYTHON: a Python with llama-cpp-python, compiled for
-this processor. FOLDER gets the file and its store, 7 GB, which later runs use again.
+The parts `logits` and `peer` compile llama.cpp on first use. FOLDER gets the file and its store,
+7 GB, which later runs use again.
 """
 
 import argparse
 import json
-import os
 import resource
-import tempfile
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from functools import cache, reduce
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from statistics import median
 
 import numpy as np
 import psutil
 
+from benchmarks.distributed.pinned import pinned_swarm
+from benchmarks.peer.client import loaded
 from benchmarks.single.bench_engines import GEN_TOKENS, output, run_coeld
-from coeld.engine.serving.bench import calibrate
 from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.open_model import OpenModel
 from coeld.importing.formats.gguf import GgufFile
 from coeld.importing.sources.catalogue import lookup
 from coeld.planning.fit import catalogue_shape
 from coeld.store.store import Store
-from coeld.wire.ipc.kernels import Kernels
-from lab.daemons import driver
 from lab.daemons.driver import COELD, Device
 from lab.daemons.group import Chat
-from lab.daemons.lab_swarm import MEASUREMENTS
 from lab.models.replicas import Replica, word_tokenizer
 
 NAME, PROMPT_TOKENS, LONG_TOKENS = "gemma-4-e2b", 512, 8000
@@ -51,29 +46,21 @@ def speeds(device: Device, prompt_tokens: int) -> tuple[float, float]:
     return prompt_tokens / details["prefill_s"], details["decode_tokens_per_s"]
 
 
-@cache
-def calibration(cores: int) -> str:
-    """Return the best of a few measurements, as an engine has them after a while. Devices that
-    measured side by side would differ by the host's noise, and get unequal shares."""
-    here = calibrate.conditions(cores) | {"cores": cores}
-    best = reduce(Kernels.or_better, (calibrate.measure(here)[0] for _ in range(MEASUREMENTS)))
-    return json.dumps({"depends_on": here, "value": best.to_json()})
-
-
 class Benchmark:
     """Each of PARTS is a method."""
 
     def __init__(self, folder: Path, rounds: int) -> None:
         self._file, self._store = folder / "e2b.gguf", Store(folder / "store")
         self._rounds = range(rounds)
+        self._swarm = partial(pinned_swarm, self._store, NAME, BUDGET_MB)
 
     def install(self, vocabulary: Path | None) -> None:
         if not self._file.exists():
             keys = GgufFile(vocabulary).config.items() if vocabulary else ()
             tokenizer = {key: value for key, value in keys if key.startswith("tokenizer.")}
-            replica, partial = Replica(catalogue_shape(lookup(NAME))), self._file.with_suffix("")
+            replica, unfinished = Replica(catalogue_shape(lookup(NAME))), self._file.with_suffix("")
             replica.write(
-                partial, tokenizer=tokenizer or word_tokenizer(replica.shape.vocab)
+                unfinished, tokenizer=tokenizer or word_tokenizer(replica.shape.vocab)
             ).rename(self._file)
         if NAME not in self._store.names():
             output(COELD, "model", "add", self._file, "--name", NAME, "--store", self._store.root)
@@ -106,9 +93,7 @@ class Benchmark:
         """Only one swarm runs at a time, because an idle device measures its kernels again."""
 
         def measured(*cpus: str) -> np.ndarray:
-            with self._swarm(*cpus) as (first, *others):
-                if others and not first.wait()["node"]["routes"]["group"]:
-                    raise driver.Failed("the devices have not formed a group")
+            with self._swarm(*cpus) as first:
                 return np.median([speeds(first, 256) for _ in range(ANSWERS)], axis=0)
 
         runs = np.array([[measured("0"), measured("0", "1")] for _ in self._rounds])
@@ -117,7 +102,7 @@ class Benchmark:
             show(f"{phase}, two ranks over one", together / alone)
 
     def plan(self) -> None:
-        with self._swarm("0,1") as (device,):
+        with self._swarm("0,1") as device:
             words = "--swarm", "--socket", device.socket, "--prompt-tokens", PROMPT_TOKENS, "--json"
             plan = json.loads(output(COELD, "plan", "--model", NAME, *words))
             prefill, decode = np.array([speeds(device, PROMPT_TOKENS) for _ in self._rounds]).T
@@ -128,7 +113,7 @@ class Benchmark:
 
     def memory(self) -> None:
         """The LM head is a mapped file, but counts: every token reads it."""
-        with self._swarm("0,1") as (device,):
+        with self._swarm("0,1") as device:
             chat = Chat(device, TOKENS, 64, WAIT_S, top_k=64).until(32)
             processes = psutil.Process(device.process.pid), *device.children(with_workers=True)
             maps = [each for process in processes for each in process.memory_maps()]
@@ -141,28 +126,12 @@ class Benchmark:
         )
 
     def _llama_cpp(self, attention: str) -> dict[str, np.ndarray]:
-        path, script = self._file.with_suffix(".npz"), Path(__file__).with_name("llama_cpp_peer.py")
-        np.savez(path, prompt=TOKENS[:PROMPT_TOKENS], answer=TOKENS[PROMPT_TOKENS:][:GEN_TOKENS])
-        output(os.environ["LLAMA_CPP_PYTHON"], script, self._file, attention, path)
-        return dict(np.load(path))
-
-    @contextmanager
-    def _swarm(self, *cpus: str) -> Iterator[list[Device]]:
-        """Yield an encrypted swarm that has answered once, with a device on each list of CPUs."""
-        budgets, fields = [BUDGET_MB] * len(cpus), {"model": NAME, "key": driver.new_key()}
-        with (
-            tempfile.TemporaryDirectory(prefix="coeld-") as folder,
-            driver.configured(Path(folder), budgets, self._store, **fields) as devices,
-        ):
-            for device, own in zip(devices, cpus, strict=True):
-                device.prefix = "taskset", "-c", own
-                cores = len(own.split(","))
-                (device.state / "calibration.json").write_text(calibration(cores))
-                device.set(engine={"threads": cores, "speculation": "off"})
-                device.start()
-            driver.drain(devices)
-            speeds(devices[0], 8)
-            yield devices
+        prompt, answer = TOKENS[:PROMPT_TOKENS], TOKENS[PROMPT_TOKENS:][:GEN_TOKENS]
+        with loaded(self._file, threads=2, n_ctx=1024, flash_attn=attention == "flash") as peer:
+            peer.prefill(answer)  # to warm up
+            prefill, first = peer.prefill(prompt), peer.logits()
+            decode, further = peer.decode(answer), peer.logits()
+        return {"speeds": np.array([prefill, decode]), "logits": np.vstack([first, further])}
 
 
 def main() -> None:

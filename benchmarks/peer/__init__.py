@@ -1,0 +1,1 @@
+"""Installs and runs llama.cpp for comparisons."""
