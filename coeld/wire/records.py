@@ -138,8 +138,10 @@ Grace = tuple[Node, Annotated[int, Meta(ge=1, le=GRACE_MS_MAX)]]
 class ModelRecord(Struct, frozen=True, array_like=True):
     """Advertises the model in one slot of a device. The defaults describe an empty slot.
 
-    coeld.swarm.slot writes it. If a decision depends on a new field, list that in `market` or
-    `supply` below: other devices decide again only when one of those changes.
+    A new field goes last, with a default and bounds, and needs no new protocol version. Set it with
+    `Slot.advertise`; `Slot.close` resets all that it does not list. If a decision depends on the
+    field, list it in `market` or `supply` below: other devices decide again only when one of those
+    changes. The planner and the price see what `fleet_of` copies.
     """
 
     hash: Model | None = None

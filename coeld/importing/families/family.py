@@ -169,7 +169,7 @@ Feed = Callable[[Shape, Traits, int], Expert]
 @dataclass(frozen=True, slots=True)
 class Family:
     """Describes a kind of model. Its own file and the list of families suffice to import it;
-    CONTRIBUTING.md names the files for its tests and its catalogue entry."""
+    README.md names the files for its tests and its catalogue entry."""
 
     name: str
     """Matches the `model_type` of Hugging Face's config.json."""

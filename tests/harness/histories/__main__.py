@@ -1,4 +1,11 @@
-"""Runs one history of the owner's commands and of faults on real daemons."""
+"""Runs one history of the owner's commands and of faults on real daemons.
+
+After each step they are compared with a model of what the owner has said: revoked access must not
+return, and no key, member, alias or model may be lost. `ask_during a STEP` performs a step while
+`a` forwards answers, which must keep their text. A failure prints its steps as a command, such as
+'start a; start b; join b a; remove a b'. Delete steps from it to find the cause. Timing is not
+replayed, so a race may take several runs.
+"""
 
 import argparse
 import shutil
