@@ -19,6 +19,7 @@ from lab.daemons.loop_guard import take_findings
 from lab.daemons.mosquitto import Mosquitto
 from lab.models.importing import import_file, linked
 from lab.models.tiny_gguf import write_tiny_llama
+from lab.sizes import sized
 
 pytest.register_assert_rewrite("tests.harness")
 
@@ -78,6 +79,7 @@ def pytest_collection() -> Iterator[None]:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the extended tests, and group all for parallel workers. Daemons mostly wait, so their
     tests start first, and the others use the CPU time that they leave."""
+    items[:] = sized([item for item in items if not item.get_closest_marker("full")], items)
     for item in items:
         if GRANITE_FIXTURES & {*item.fixturenames}:
             item.add_marker(pytest.mark.extended)

@@ -34,7 +34,7 @@ from lab.waiting import until
 
 DEVICES = 5
 """The last one is killed, and the one before it leaves, so the others' processes grow old."""
-ROUND_S = 45.0
+ROUND_S = sized(90.0, 45.0)
 REST_S = 10.0
 """Sizes are taken after at least so long a rest."""
 SAMPLES = 3

@@ -18,7 +18,6 @@ YIELDING = "nice -n 5 env OPENBLAS_NUM_THREADS=1 "
 """Steps that only compute leave the processor to those whose daemons have deadlines."""
 
 ALLOWED_SKIPS = (
-    "needs --full",
     "x86 only",
     "needs (AVX2|AVX-512|VNNI or Arm)",
     "CUDA may work here",
@@ -92,7 +91,13 @@ OFFLINE = script("offline", "scripts/demo --offline", 10)
 TIMING = suite("timing", "tests", 60, marks="timing")
 FAULT_TABLE = script("faults", "scripts/faults", 60, inputs=FAULTS, packages="mosquitto", root=True)
 REHEARSAL = script(
-    "rehearsal", "scripts/rehearsal", 40, inputs=FAULTS, root=True, memory_gb=22, disk_gb=49
+    "rehearsal",
+    "scripts/rehearsal" + sized(" --layers 8 --prompt 1000", ""),
+    40,
+    inputs=FAULTS,
+    root=True,
+    memory_gb=sized(8, 22),
+    disk_gb=sized(13, 49),
 )
 
 PHASES = [

@@ -115,6 +115,7 @@ def test_a_stop_ends_the_answers_that_wait_for_an_engine(tmp_path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_granite_outlives_dead_end_schemas_and_three_kills(granite_store, tmp_path) -> None:
     with all_needed(granite_store, tmp_path, driver.GRANITE, 3, 0.45) as devices:
         entry, sender, victim = devices

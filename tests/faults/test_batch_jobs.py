@@ -17,7 +17,6 @@ from lab.models.importing import import_file
 from lab.models.tiny_encoders import write_encoder
 from lab.sizes import sized
 from lab.waiting import until
-from tests.conftest import REAL_MODEL
 from tests.harness.trio import paused
 
 pytestmark = pytest.mark.swarm
@@ -101,9 +100,9 @@ def test_a_question_passes_a_batch_that_outlives_a_device(tiny_gguf, tmp_path) -
 
 
 @pytest.mark.slow
-def test_the_same_with_trained_models(request, tmp_path) -> None:
-    fixture, model = sized(("real_store", REAL_MODEL), ("granite_store", driver.GRANITE))
-    store = request.getfixturevalue(fixture)
+@pytest.mark.full
+def test_the_same_with_trained_models(granite_store, tmp_path) -> None:
+    store, model = granite_store, driver.GRANITE
     with running(store, tmp_path, model, driver.budget_mb(3, model)) as (devices, url):
         start(devices, "all-minilm-l6-v2")
         asyncio.run(share(devices, url, "all-minilm-l6-v2"))

@@ -69,6 +69,7 @@ def install_through_outage(folder: Path) -> Store:
     return Store(folder / "store")
 
 
+@pytest.mark.full
 def test_scripts_and_old_programs_work_after_outages(folder: Path) -> None:
     store, broker = install_through_outage(folder), Mosquitto(folder)
     settings = {"swarm": {"brokers": [broker.url], "neighbours": []}, "api": {"socket": None}}

@@ -74,6 +74,7 @@ def test_a_rollback_to_the_previous_release_and_an_upgrade(tmp_path: Path) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("finding", KNOWN_FAULTS)
+@pytest.mark.full
 def test_the_checks_find_the_known_faults(tmp_path: Path, finding: str) -> None:
     with pytest.raises(HistoryFailed, match=finding):
         run(parse(KNOWN_FAULTS[finding]), tmp_path, [source_of(FAULTY)])

@@ -9,25 +9,16 @@ from coeld.store.store import Store
 from lab.daemons import driver
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import write_hybrid
+from lab.sizes import sized
 from tests.harness.answers import SAMPLED_TOKENS, largest, sampled_answer
 
 pytestmark = [pytest.mark.slow, pytest.mark.swarm]
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "qwen3_5_moe",
-        "qwen3_next",
-        "lfm2_moe",
-        "gemma4",
-        "minicpm5_moe",
-        "qwen4_moe",
-        "gemma3",
-        "gemma4_unified",
-        "gemma4_edge",
-    ],
-)
+FURTHER = "qwen3_5_moe", "qwen3_next", "gemma4", "minicpm5_moe", "gemma3", "gemma4_unified"
+
+
+@pytest.mark.parametrize("name", ["lfm2_moe", "qwen4_moe", "gemma4_edge", *sized((), FURTHER)])
 def test_a_killed_device_does_not_change_the_text(tmp_path, name) -> None:
     import_file(
         store := Store(tmp_path / "store"),

@@ -13,6 +13,7 @@ import pytest
 from lab.daemons import driver
 from lab.daemons.card import NoCard, card
 from lab.daemons.group import Chat, roles
+from lab.sizes import sized
 from lab.waiting import until
 from tests.harness.groups import running, taken, tiny_store, wait_until_all_name
 
@@ -66,7 +67,7 @@ def test_a_spinning_coordinator_is_replaced_and_then_named_for_dying(group) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["spin", "hang"])
+@pytest.mark.parametrize("fault", sized(["hang"], ["spin", "hang"]))
 def test_a_hung_engine_is_killed_and_the_log_says_why(group, fault: str) -> None:
     faulty, entry, _third = group
     faulty.fault(fault)
@@ -154,6 +155,7 @@ def stalling(cards, seed: int):
 
 @pytest.mark.slow
 @pytest.mark.timing
+@pytest.mark.full
 def test_granite_outlives_stalling_cards_a_wrong_board_and_a_kill(granite_store, tmp_path) -> None:
     prompt = " ".join(f"Ship {n} left the harbour on day {n * 7 % 365}." for n in range(215))
     with ExitStack() as stack:

@@ -61,6 +61,7 @@ def run(device: driver.Device, program: list, then: Callable[[], None] = lambda:
     return text
 
 
+@pytest.mark.full
 def test_it_runs_in_3_gb_and_outlives_a_second_device(published, board, tmp_path) -> None:
     def kill_in_mid_answer() -> None:
         second.kill()

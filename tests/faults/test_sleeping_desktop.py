@@ -139,6 +139,7 @@ def test_each_request_gets_the_best_model_that_can_take_it(tmp_path: Path, capsy
 
 @pytest.mark.slow
 @pytest.mark.timing
+@pytest.mark.full
 def test_a_conversation_with_trained_models_outlasts_the_desktop(
     tmp_path: Path, granite_store: Store, real_store: Store
 ) -> None:

@@ -35,12 +35,14 @@ from lab.models.importing import import_file
 from lab.models.quantized import write_granite
 from lab.models.tiny_checkpoints import FAMILIES, write_folder
 from lab.models.tiny_hybrids import HYBRIDS, write_hybrid
+from lab.sizes import sized
 from lab.waiting import WAIT_S, until
 from tests.conftest import GRANITE
 from tests.harness import swiftshader
 
 ROUNDING = 0.04
 """Logits differ: the CPU rounds activations to int8 for each matrix, the GPU otherwise or not."""
+ONE_OF_EACH_KIND = "llama", "gemma4_edge", "lfm2_moe", "qwen3_5_moe", "qwen4_moe"
 PATIENT = EngineLimits(gpu_start_s=600, gpu_calibration_s=600)
 """SwiftShader compiles and computes on the host's CPU, which may be busy."""
 
@@ -255,7 +257,7 @@ def assert_like_the_cpu(model: OpenModel) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sorted({*FAMILIES, *HYBRIDS}))
+@pytest.mark.parametrize("name", sized(ONE_OF_EACH_KIND, sorted({*FAMILIES, *HYBRIDS})))
 def test_every_family_is_as_near_to_float32_as_on_the_cpu(tmp_path, name) -> None:
     (write_hybrid if name in HYBRIDS else write_folder)(tmp_path / name, name)
     store = Store(tmp_path / "store")

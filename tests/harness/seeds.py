@@ -9,7 +9,7 @@ from lab.sizes import sized
 
 
 def seeds(
-    numbers: Iterable[int], quick: int = 2, usual: int = 10, failed: Collection[int] = ()
+    numbers: Iterable[int], quick: int = 2, usual: int = 3, failed: Collection[int] = ()
 ) -> list[Any]:
     """CI runs the first `quick`. The slow tests fill them up to `usual`, and add those that have
     ever `failed`. The rest need `--full`."""

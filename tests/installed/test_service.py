@@ -19,6 +19,7 @@ from lab.installing.machine import (
     impossible,
     package,
 )
+from lab.sizes import sized
 from lab.waiting import until
 from tests.harness.service import SERVED_S, ask, shown
 
@@ -26,7 +27,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(bool(impossible()), reason=impossible() or "never"),
 ]
-SUITES = ("bookworm", "trixie")
+SUITES = sized(["bookworm"], ["bookworm", "trixie"])
 STATE = "/var/lib/private/coeld"
 
 

@@ -12,7 +12,6 @@ from lab.daemons import driver
 from lab.daemons.lab_swarm import LabDevice, Transcript, swarm_in_lab, transcribe
 from lab.daemons.pi_sensors import PiSensors
 from lab.network import Disk, Machine, missing
-from lab.sizes import sized
 from lab.waiting import until
 from tests.conftest import GRANITE
 from tests.harness.homes import MODEL, install_model
@@ -34,7 +33,7 @@ def test_with_a_generated_model(tmp_path: Path, monkeypatch) -> None:
 
 
 @pytest.mark.model
-@pytest.mark.skipif(sized(True, False), reason="needs --full")
+@pytest.mark.full
 def test_with_granite(granite_store: Store, tmp_path: Path, monkeypatch) -> None:
     assert_nobody_loses_work(tmp_path, monkeypatch, GRANITE, Machine(0.5, Disk(20)), 0.3)
 

@@ -38,6 +38,7 @@ SCHEMA = {
 }
 TOOLS = [{"type": "function", "function": {"name": "light", "parameters": SCHEMA}}]
 CALL_TOKENS, TEXT_TOKENS = 300, 4
+SWARMS = [("minicpm5", 2), pytest.param(("qwen4", 4), marks=pytest.mark.full)]
 
 
 def install(store: Store, name: str, folder: Path) -> Manifest:
@@ -50,7 +51,7 @@ def install(store: Store, name: str, folder: Path) -> Manifest:
     return manifest
 
 
-@pytest.fixture(scope="module", params=[("qwen4", 4), ("minicpm5", 2)], ids=lambda each: each[0])
+@pytest.fixture(scope="module", params=SWARMS, ids=lambda each: each[0])
 def device(request, tmp_path_factory) -> Iterator[LabDevice]:
     """The first device of a swarm in which none has room for the whole model."""
     (name, count), folder = request.param, tmp_path_factory.mktemp("swarm")

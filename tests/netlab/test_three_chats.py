@@ -13,6 +13,7 @@ from tests.harness.trio import SAMPLED, Trio, three_chats_outlive_a_device
 pytestmark = [pytest.mark.slow, pytest.mark.timing, pytest.mark.swarm]
 
 
+@pytest.mark.full
 def test_all_three_texts_are_what_a_lone_device_writes(
     granite_store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
