@@ -158,6 +158,7 @@ def start(*daemons: Daemon) -> None:
 def new_home(folder: Path, store: Store) -> Iterator[Home]:
     daemons = [Daemon(number, folder / f"d{number}", model=MODEL) for number in (1, 2, 3)]
     with Lab([daemon.name for daemon in daemons]) as lab:
+        lab.prioritize()  # the daemons have default deadlines, and mostly sleep
         for daemon in daemons:
             daemon.move_in(lab, BUDGET_MB)
         linked(store, daemons[0].folder / "store")

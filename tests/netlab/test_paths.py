@@ -121,10 +121,10 @@ def test_in_one_subnet_the_cable_is_used_although_wifi_has_the_preferred_route(h
         cable.append(lan.attach(name, "eth0", f"192.168.1.{wired}/24", metric=100, **options))
     home.run()
     home.uses("eth0")
-    text = home.answer_over(cable, wifi)
-    check_weights(home, cable, wifi)
     entry = f"neighbour replace 192.168.1.21 lladdr {cable[0].mac} nud reachable"
     home.lab.ip(home.b.name, f"{entry} dev eth0", f"{entry} dev wlan0")  # the cable answered first
+    text = home.answer_over(cable, wifi)
+    check_weights(home, cable, wifi)
     with nobody_dies(home.a, home.b):
         assert answer_through_pull(home, cable[0], wifi[0], silently=False) == text
 

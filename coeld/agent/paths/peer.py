@@ -187,7 +187,7 @@ class PeerPaths:
         if before != self._remote_version:
             self.retry()
         if before is not None and before != self._remote_version:
-            self.doubt(verify=restarted and bool(source))
+            self.doubt(verify=bool(source))
             self.epoch += 1
             self._shared.changed(self, False)
 
@@ -312,7 +312,9 @@ class PeerPaths:
         ours = replace(self._shared.greeting(), switches=self.switches)
         theirs = await greetings.exchange_greetings(sock, self._shared.tls(), self.node, ours)
         path.error, path.answered_at = None, self._clock()
-        path.remote_adapter = theirs.adapter if theirs else ""
+        before, path.remote_adapter = path.remote_adapter, theirs.adapter if theirs else ""
+        if path is self.current and before and before != path.remote_adapter:
+            self._shared.changed(self, True)  # its connections are bound to the other adapter
         if theirs:
             path.remote_kind = theirs.kind
             self.receive_greeting(theirs)
