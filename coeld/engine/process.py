@@ -7,6 +7,7 @@ main thread, the maintenance thread or a slot ends the process: the agent restar
 half-working engine is worse than none.
 """
 
+import gc
 import os
 import sys
 import threading
@@ -209,6 +210,7 @@ class Engine:
             lambda: self._busy() or self._passes() != passes
         )
         if not self._busy() and resident_bytes() != self._trimmed_bytes:
+            gc.collect()  # failed passes leave cycles; an open model is frozen, so this is quick
             give_memory_back()
             self._trimmed_bytes = resident_bytes()
 
