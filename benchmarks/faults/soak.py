@@ -124,6 +124,8 @@ def is_flat(name: str, held: Sequence[Held]) -> bool:
     flat = all(after <= FLAT * before for before, after in pairs)
     cells = " | ".join(f"{before:.4g} to {after:.4g}" for before, after in pairs)
     print(f"| {name} | {cells} | {'flat' if flat else 'GROWS'} |")
+    if not flat:
+        print("MB after each round:", *(f"{each.memory_mb:.2f}" for each in held))
     return flat
 
 
@@ -187,7 +189,7 @@ def run(folder: Path, arguments: argparse.Namespace) -> bool:
         stopped = shut_down(devices)
     crashed = [log for log in folder.glob("*/log.txt") if "Traceback" in log.read_text()]
     for log in crashed:
-        print(f"A TRACEBACK in {log} (--keep keeps it)")
+        print(f"A TRACEBACK in {log}{log.read_text().partition('Traceback')[2][:3000]}")
     flat = arguments.kill_any or are_flat(history, rounds)
     answers = ", ".join(f"{count} {verdict}" for verdict, count in chaos.referee.counts.items())
     print(f"\n{rounds} rounds; answers: {answers}")
