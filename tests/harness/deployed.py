@@ -19,6 +19,9 @@ TIMEOUTS = "--connect-timeout", "2", "--max-time", "10"
 SETTINGS = (ROOT / "deploy/agent.toml").read_text() + "threads = 1\n"
 BROKEN_ENGINE = {"coeld/engine/core/request.py": "\ndel Request.consume\n"}
 """This release starts, joins and loads its model, but fails at its first token."""
+CRASHING_ENGINE = dict.fromkeys(
+    BROKEN_ENGINE, "import os\nRequest.consume = lambda *_: os._exit(1)\n"
+)
 
 
 def ask(network: Lan, key: str, host: str = NAME) -> str | None:

@@ -91,7 +91,7 @@ def test_a_broken_upgrade_is_rolled_back_with_its_settings(network: Lan, client:
     settings = configured(network, f"{SETTINGS}[memory]\nbudget_mb = {BUDGET_MB - 1}\n")
     with client.survives("broken upgrade"):
         said = network.deploy(release(network, "3", BROKEN_ENGINE), settings, fails=True)
-    assert "coeld has crashed" in said
+    assert "has met a bug in coeld" in said
     assert "All run their previous version again" in said
     assert versions(network) == {"2"}
     for board in network.boards:

@@ -13,7 +13,7 @@ from lab.daemons.driver import MODEL
 from lab.installing.lan import Lan, lan
 from lab.installing.machine import impossible
 from tests.harness.deployed import (
-    BROKEN_ENGINE,
+    CRASHING_ENGINE,
     SETTINGS,
     Client,
     ask,
@@ -54,7 +54,7 @@ def client(network: Lan) -> Iterator[Client]:
 
 def test_a_broken_upgrade_goes_back_to_the_old_installation(network: Lan, client: Client) -> None:
     with client.survives("broken upgrade"):
-        said = network.deploy(release(network, "1", BROKEN_ENGINE), fails=True)
+        said = network.deploy(release(network, "1", CRASHING_ENGINE), fails=True)
     assert "coeld has crashed" in said
     assert "All run their previous version again" in said
     assert versions(network) == {"0.1.0"}
