@@ -6,9 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
-from multiprocessing import get_context
 from random import Random
 from xml.etree import ElementTree
 
@@ -168,10 +166,9 @@ def broken_promises(seed: int) -> list[str]:
     return [f"seed={seed}: {broken}" for broken in simulate(plan).violations]
 
 
-@pytest.mark.slow
-def test_twenty_swarms_of_fifty_devices_keep_every_promise_under_random_faults() -> None:
-    with ProcessPoolExecutor(mp_context=get_context("spawn")) as pool:
-        assert [broken for each in pool.map(broken_promises, range(20)) for broken in each] == []
+@pytest.mark.parametrize("seed", seeds(range(20), quick=0, usual=2))
+def test_fifty_devices_keep_every_promise_under_random_faults(seed: int) -> None:
+    assert [*broken_promises(seed)] == []
 
 
 @pytest.mark.parametrize("text", ["loss", "loss=", "loss=2", "loss=-1", "crash=nan", "flood=1"])
