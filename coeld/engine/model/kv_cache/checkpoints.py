@@ -180,8 +180,11 @@ class CheckpointCache(KVCache):
             self._hold(table, needed)
             if states:
                 self._thin_history(sequence, max(states) + 1, HISTORY_PAGES)
-            self._populate(sequence.live, table.share.state)
-            sequence.keep = self._prepare(table, wanted, lasting)
+            try:
+                sequence.keep = self._prepare(table, wanted, lasting)
+            except CacheFull:
+                self._discard_unread(table, position)
+                sequence.keep = self._prepare(table, wanted, lasting)
             sequence.checkpoint = max(states, default=sequence.checkpoint)
             sequence.position = sequence.floor = committed
             table.recurrent = sequence.live_for_kernels.ctypes.data, sequence.keep.ctypes.data
@@ -254,6 +257,7 @@ class CheckpointCache(KVCache):
     ) -> NDArray[np.uint8]:
         """Allocate what the pass keeps; checkpoints only if they fit. Raises CacheFull."""
         sequence, share = self._sequences[table], table.share
+        self._populate(sequence.live, share.state)
         keep = np.zeros(len(table.pages), np.uint8)
         for what in KEEP_INPUTS, KEEP_STATE:
             for index in sorted((i for i in wanted if wanted[i] & what), reverse=True):
@@ -270,6 +274,17 @@ class CheckpointCache(KVCache):
                 if is_new:
                     sequence.temporary[page] = sequence.temporary.get(page, 0) | what
         return keep
+
+    def _discard_unread(self, table: BlockTable, position: int) -> None:
+        """Free what a sequence holds of earlier requests, but does not read from `position` on:
+        later checkpoints, and the saved inputs before its own."""
+        sequence = self._sequences[table]
+        for index, page in enumerate(table.pages):
+            if page in sequence.held and self._holders[page] == 1:
+                if index >= position // PAGE_TOKENS:
+                    self._discard(page, KEEP_STATE)
+                elif index < sequence.position // PAGE_TOKENS:
+                    self._discard(page, KEEP_INPUTS)
 
     def _hold(self, table: BlockTable, indices: Iterable[int]) -> None:
         """Protect what these pages keep, and let go of the sequence's others."""

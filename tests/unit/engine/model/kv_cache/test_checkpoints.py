@@ -6,9 +6,11 @@ import pytest
 
 from coeld.engine.model.batch import Batch, Opening, Segment, Usage
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
+from coeld.engine.model.kv_cache.page_format import OS_PAGE
 from coeld.engine.parallel.rank import Rank
 from coeld.errors import FrameError
-from lab.engines.span_devices import A, drain, random_tokens
+from coeld.sizing.facts import STATES_PER_REQUEST
+from lab.engines.span_devices import A, drain, gathered, random_tokens
 from lab.waiting import until
 from tests.harness.cached_turns import (
     begin,
@@ -108,3 +110,17 @@ def test_a_segment_before_the_state_is_refused(device, tiny) -> None:
 @pytest.mark.parametrize("seed", seeds(range(8), quick=1, usual=4))
 def test_whatever_happens_the_logits_are_those_of_one_device(device, exact, seed) -> None:
     check_random_moves_and_evictions(device, exact, SYSTEM, seed)
+
+
+def test_a_prompt_that_fits_an_empty_cache_fits_beside_its_own_checkpoints(device, exact) -> None:
+    (alone,), prompt = gathered([device(A)]), random_tokens(Random(1), 4 * PAGE_TOKENS)
+    turn(alone, prompt, 3)
+    kv = alone.model.kv
+    fmt = kv.formats[alone.scheduler.kv_bits]
+    share = fmt.share(fmt.as_array(fmt.all_shards))
+    parts = *[share.kv] * 4, *[share.state] * STATES_PER_REQUEST, share.replayed
+    limit_bytes = OS_PAGE * sum(part.bit_count() for part in parts)
+    kv.on_open = lambda: setattr(kv, "limit_bytes", limit_bytes)
+    again = turn(alone, prompt, 1)
+    assert again.stats.reused >= 3 * PAGE_TOKENS
+    assert exact(again)
