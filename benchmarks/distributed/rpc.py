@@ -6,11 +6,12 @@ gets its best mode in each row:
 
     alone      one device without RPC, with flash attention, or `plain`
     tensor     tensor parallelism; two ranks all-reduce directly, and more through the client
-    relayed    two ranks that all-reduce through the client
+    relayed    two ranks that all-reduce through the client, on a cable
     layers     a pipeline
 
 Its client is a further device, with no delay to the first, and with a core for each thread that
 spins. The programs run by turns, and ratios between them are medians of these pairs.
+Where `alone` is best for several devices, its speed is that of the first rows.
 
 The first run compiles llama.cpp, and puts 11 GB into .demo/q4_0. It needs 16 GB of memory.
 """
@@ -66,7 +67,7 @@ ONE = Setting(1, "lan", ("alone", "alone, plain"))
 SETTINGS = {
     "lan-2": Setting(2, "lan", ("tensor", "relayed", "layers")),
     "lan-4": Setting(4, "lan", ("tensor", "layers")),
-    "wifi-2": Setting(2, "wifi", ("tensor", "relayed", "layers")),
+    "wifi-2": Setting(2, "wifi", ("tensor", "layers")),
 }
 
 
@@ -105,13 +106,13 @@ class Comparison:
         self._prompt, self._answer = tokens[: arguments.prompt], tokens[arguments.prompt :]
         self._request = request | {"prompt": self._prompt}
 
-    def run(self, setting: Setting) -> dict[str, Outcome]:
+    def run(self, setting: Setting, alone: dict[str, Outcome]) -> dict[str, Outcome]:
         """Return the outcome of each mode."""
         machines, found = [Machine()] * setting.devices, dict[str, Outcome]()
         options = {"room": 1.4, "engine": {"speculation": "off"}}
         with swarm(self._manifest, self._request, machines, setting.profile, **options) as device:
             for mode in setting.modes:
-                best = np.min([(np.inf, np.inf), *(each.ratio for each in found.values())], axis=0)
+                best = np.max([(0, 0), *(each.theirs for each in (alone | found).values())], axis=0)
                 found[mode] = self._by_turns(device, setting, mode, best)
         return found
 
@@ -126,10 +127,10 @@ class Comparison:
                 with lab.dilated(PREFILL_HEADROOM * setting.devices):
                     prefill = peer.prefill(self._prompt)
                 theirs = prefill, peer.decode(self._answer)
-                runs.append((ours, theirs, ratio := np.divide(ours, theirs)))
+                runs.append((ours, theirs, np.divide(ours, theirs)))
                 speeds = f"coeld {np.round(ours, 1)}, llama.cpp {np.round(theirs, 1)}"
                 print(f"{setting.devices} on {setting.profile}, {mode}: {speeds}", file=sys.stderr)
-                if len(runs) == 1 and all(ratio > REPEAT_WITHIN * best):
+                if len(runs) == 1 and all(best / REPEAT_WITHIN > theirs):
                     break
         return Outcome(*np.median(runs, axis=0))
 
@@ -182,8 +183,8 @@ def main() -> int:
     )
     parser.add_argument("--models", nargs="+", choices=files.MODELS, default=files.MODELS)
     parser.add_argument("--only", nargs="*", choices=SETTINGS, default=[*SETTINGS])
-    parser.add_argument("--prompt", type=int, default=256, help="tokens")
-    parser.add_argument("--tokens", type=int, default=24, help="decoded")
+    parser.add_argument("--prompt", type=int, default=128, help="tokens")
+    parser.add_argument("--tokens", type=int, default=16, help="decoded")
     parser.add_argument("--repeats", type=int, default=3)
     arguments = parser.parse_args()
     if reason := missing():
@@ -194,9 +195,10 @@ def main() -> int:
     print_now(f"| {' | '.join(COLUMNS)} |\n{'|---' * len(COLUMNS)}|")
     for model in arguments.models:
         comparison = Comparison(model, arguments)
-        alone = comparison.run(ONE)
+        alone = comparison.run(ONE, {})
         for name in "one", *arguments.only:
-            for cells in rows(alone if name == "one" else comparison.run(SETTINGS[name]), alone):
+            found = alone if name == "one" else comparison.run(SETTINGS[name], alone)
+            for cells in rows(found, alone):
                 print_now(f"| {model} | {name} | {' | '.join(cells)} |")
     return 0
 
