@@ -225,8 +225,11 @@ class Bench:
         self._disk_bytes = self.lab.clock.disk_bytes()
 
     def disk_mb(self, lost: Sequence[Member] = ()) -> float:
-        now, before = self.lab.clock.disk_bytes(), self._disk_bytes
-        return sum(now[n] - before[n] for n, d in enumerate(self.devices) if d not in lost) / 1e6
+        return sum(self.disk_mb_of(device) for device in self.devices if device not in lost)
+
+    def disk_mb_of(self, device: Member) -> float:
+        at = self.devices.index(device)
+        return (self.lab.clock.disk_bytes()[at] - self._disk_bytes[at]) / 1e6
 
     def count(
         self, chat: Chat, lost: Sequence[Member], waiters: set[str], disk_mb: float

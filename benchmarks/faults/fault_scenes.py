@@ -248,13 +248,15 @@ def during_load(folder: Path, model: str) -> Iterator[Row]:
     """Five devices, any three of which have room for everything: not all lots are served twice.
     The sole owner of some dies, and then whoever loads for it, which is not the entry: that has
     least room. KV pages are lost with the standby, and the model is divided anew."""
-    budgets_mb = [budget_mb(8 / 30, model), *[budget_mb(11 / 30, model)] * 4]
+    half_mb = budget_mb(1 / 2, model)  # whole layers are too coarse for a small model
+    budgets_mb = [half_mb * 7 // 12, *[half_mb * 3 // 4] * 4]
     with swarm(folder, model, budgets_mb, **GROUP) as bench:
         bench.use_prompt(PROMPT, 120)
         dead: list[Member] = []
 
         def found() -> bool:
-            dead.extend([d for d in bench.present if d is not bench.entry and loads(d)][:1])
+            others = (each for each in bench.present if each is not bench.entry)
+            dead.extend([each for each in others if bench.disk_mb_of(each)][:1])
             return len(dead) > 1
 
         def begin() -> list[Member]:
@@ -270,12 +272,6 @@ def during_load(folder: Path, model: str) -> Iterator[Row]:
         yield bench.row(Role.RANK, fault, begin, lambda: [d.start() for d in dead], **limits)
 
 
-def loads(device: Member) -> bool:
-    """Does it load what it has claimed, by its own account?"""
-    node = (device.status() or {"node": {"me": "", "members": []}})["node"]
-    return any(m["claimed"] > m["serving"] for m in node["members"] if m["node"] == node["me"])
-
-
 def during_transfer(folder: Path, model: str) -> Iterator[Row]:
     """A device without weights joins and fetches them from three others; one of these dies."""
     rate = {"blob_mb_per_s": round(25 / scale_of(model).weights)}
@@ -286,11 +282,10 @@ def during_transfer(folder: Path, model: str) -> Iterator[Row]:
         bench.wait(lambda: generation(bench) > first, "the layout is made without it")
         bench.rest()
         new.start()
-        bench.wait(lambda: fetched_bytes(new) > 1e6, "weights are fetched")
+        new.wait(lambda status: status["engine"]["model"] and status["weights"]["fetching"])
 
         def begin() -> list[Member]:
-            if not weights(new)["fetching"]:
-                raise driver.Failed("the transfer was over too soon")
+            bench.wait(lambda: weights(new)["fetching"], "the transfer goes on", LASTS_S)
             return bench.kill_victim()
 
         fault = "kill, while its weights are fetched"
