@@ -35,7 +35,13 @@ SUMMED_TOGETHER: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class Sampling:
-    """Sets how a token is chosen."""
+    """Sets how a token is chosen.
+
+    A new option has a default that changes nothing. Apply a filter in `choose`, and a penalty in
+    `Sampler._adjusted` and `adjusts`. Ranks return only the `Sampler.top` largest logits, so that
+    must be 0 if it needs all. Its value comes from the `GenerationRequest` field of the same name:
+    add that beside `min_p` in agent/api/openai/request.py, and remove it from unsupported.py.
+    """
 
     temperature: float = 0.0
     """0 is greedy: the likeliest token, the lowest id among equals."""
