@@ -13,7 +13,7 @@ Its client is a further device, with no delay to the first, and with a core for 
 spins. The programs run by turns, and ratios between them are medians of these pairs.
 Where `alone` is best for several devices, its speed is that of the first rows.
 
-The first run compiles llama.cpp, and puts 11 GB into .demo/q4_0. It needs 16 GB of memory.
+The first run compiles llama.cpp, and puts 11 GB into .demo/q4_0.
 """
 
 import argparse
