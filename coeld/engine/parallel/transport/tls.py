@@ -8,6 +8,7 @@ both ends show a certificate of the swarm (coeld.trust.credentials).
 
 import ctypes
 import socket
+import threading
 from collections.abc import Iterable
 from functools import cache
 from types import SimpleNamespace
@@ -32,6 +33,7 @@ _INT64, _SIZE, _TEXT, _POINTER = (
 
 FUNCTIONS: Final[dict[str, tuple[Any, ...]]] = {
     "trust": (_POINTER, _TEXT, ctypes.c_int, ctypes.POINTER(_TEXT)),
+    "free_trust": (None, _POINTER),
     "secure": (_INT64, _POINTER, ctypes.c_int, ctypes.c_int),
     "free": (None, _INT64),
     "send": (_INT64, _INT64, _TEXT, _SIZE),
@@ -59,7 +61,7 @@ class TlsTrust:
 
     def __init__(self, path: str) -> None:
         """Raises StartError."""
-        self._path = path
+        self._path, self._lock = path, threading.Lock()
         self._context = self._read()
 
     def _read(self) -> int:
@@ -73,13 +75,16 @@ class TlsTrust:
         return int(context)
 
     def renew(self) -> None:
-        """Read the file again. The previous credentials stay in memory (some kilobytes), because
-        other threads may still use them."""
-        self._context = self._read()
+        """Read the file again, for the next connections. Raises StartError."""
+        context = self._read()
+        with self._lock:
+            _wire().free_trust(self._context)
+            self._context = context
 
     def secure(self, sock: socket.socket, server: bool) -> "Secure":
         """Wrap a connection in TLS. `sock` cannot be used afterwards."""
-        return Secure(self._context, sock, server)
+        with self._lock:
+            return Secure(self._context, sock, server)
 
 
 class Secure(socket.socket):

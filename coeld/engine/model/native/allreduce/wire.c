@@ -103,6 +103,8 @@ void *wire_trust(const char *pem, int chacha, const char **why)
     return NULL;
 }
 
+void wire_free_trust(void *trust) { SSL_CTX_free(trust); }
+
 typedef struct {
     void *ssl;
     int socket;

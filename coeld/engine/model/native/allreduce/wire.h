@@ -16,8 +16,11 @@ enum { WIRE_NODE_BYTES = 17 }; /* with its end */
 
 /* What a PEM file says: the own key and certificate, and the authority that has signed it as it must
  * have signed those of others. `chacha`: this processor has no instructions for AES. NULL: `why` says
- * what is wrong. It stays for good. */
+ * what is wrong. */
 void *wire_trust(const char *pem, int chacha, const char **why);
+
+/* Connections that use it keep it until they are freed. */
+void wire_free_trust(void *trust);
 
 /* Round a connected socket, which remains its owner's; 0: there is no memory. */
 int64_t wire_secure(void *trust, int socket, int server);

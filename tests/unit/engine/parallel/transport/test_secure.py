@@ -22,6 +22,7 @@ from coeld.engine.parallel.transport.server import PeerServer
 from coeld.engine.parallel.transport.sockets import arrives
 from coeld.engine.parallel.transport.tls import TlsTrust
 from coeld.errors import PeerError
+from coeld.host.heap import give_memory_back, resident_bytes
 from coeld.trust import DATA, RENEW
 from coeld.trust.listener import SwarmListener
 from coeld.trust.swarm_key import SwarmKey
@@ -118,6 +119,17 @@ def test_peers_are_refused_until_a_new_key_can_be_loaded(served, tmp_path: Path)
         answers(tmp_path, who, door)
     pem.write_bytes(content)
     assert answers(tmp_path, who, door)
+
+
+def test_renewed_credentials_are_freed_and_open_connections_go_on(served, tmp_path: Path) -> None:
+    who, _, door = served
+    with caller(tmp_path) as pool, connect(pool, ("127.0.0.1", door.port), who.node) as peer:
+        give_memory_back()
+        before_bytes = resident_bytes()
+        for _ in range(400):  # each takes over 15 kB
+            who.trust.renew()
+        assert resident_bytes() - before_bytes < 2e6
+        assert (call(pool, peer, np.ones((1, WIDE), np.float32)) == 4).all()
 
 
 @pytest.mark.parametrize("ends", [(0, 1), (1, 2)], ids=["to the leader", "between other ranks"])
