@@ -36,15 +36,16 @@ static uint16_t width_of(const double *sums, int64_t count, int32_t *low)
     return count < BLOCK ? 32 : used ? (uint16_t)(32 - __builtin_clz(used)) : 0;
 }
 
-/* `width` bits of each number, from bit `shift` on. */
-static void pack_lanes(const int32_t *low, int shift, int width, Lanes *to)
+/* With a constant width, the compiler resolves all shifts and branches of a block. */
+#define EACH_WIDTH(use) \
+    use(1) use(2) use(3) use(4) use(5) use(6) use(7) use(8) use(9) use(10) use(11) use(12) use(13) use(14) use(15) use(16)
+
+static inline __attribute__((always_inline)) void pack_width(const Lanes *from, int width, Lanes *to)
 {
-    uint16_t narrow[BLOCK];
-    for (int i = 0; i < BLOCK; i++)
-        narrow[i] = (uint16_t)(folded(low[i]) >> shift);
     Lanes open = {0};
+#pragma GCC unroll 16
     for (int i = 0, at = 0; i < BLOCK / 8; i++) {
-        const Lanes next = ((const Lanes *)narrow)[i];
+        const Lanes next = from[i];
         open |= next << at;
         if ((at += width) >= LANE_BITS) {
             *to++ = open;
@@ -54,6 +55,16 @@ static void pack_lanes(const int32_t *low, int shift, int width, Lanes *to)
     }
 }
 
+/* `width` bits of each number, from bit `shift` on. */
+static void pack_lanes(const int32_t *low, int shift, int width, Lanes *to)
+{
+    uint16_t narrow[BLOCK];
+    for (int i = 0; i < BLOCK; i++)
+        narrow[i] = (uint16_t)(folded(low[i]) >> shift);
+#define PACK(bits) case bits: pack_width((const Lanes *)narrow, bits, to); break;
+    switch (width) { EACH_WIDTH(PACK) }
+}
+
 static void pack_block(const int32_t *low, int width, Lanes *to)
 {
     pack_lanes(low, 0, (int)fewer(width, LANE_BITS), to);
@@ -61,33 +72,37 @@ static void pack_block(const int32_t *low, int width, Lanes *to)
         pack_lanes(low, LANE_BITS, width - LANE_BITS, to + BLOCK / 8);
 }
 
-/* The i-th eight numbers. */
-static Lanes unpack_lanes(const Lanes *from, int width, int i)
+static inline __attribute__((always_inline)) void unpack_width(const Lanes *from, int width, Lanes *to)
 {
-    const int word = i * width / LANE_BITS, at = i * width % LANE_BITS;
-    Lanes next = from[word] >> at;
-    if (at + width > LANE_BITS)
-        next |= from[word + 1] << (LANE_BITS - at);
-    return next & (uint16_t)((1 << width) - 1);
+#pragma GCC unroll 16
+    for (int i = 0; i < BLOCK / 8; i++) {
+        const int word = i * width / LANE_BITS, at = i * width % LANE_BITS;
+        Lanes next = from[word] >> at;
+        if (at + width > LANE_BITS)
+            next |= from[word + 1] << (LANE_BITS - at);
+        to[i] = next & (uint16_t)((1 << width) - 1);
+    }
+}
+
+static void unpack_lanes(const Lanes *from, int width, uint16_t to[BLOCK])
+{
+#define UNPACK(bits) case bits: unpack_width(from, bits, (Lanes *)to); break;
+    switch (width) { EACH_WIDTH(UNPACK) }
 }
 
 static void add_lanes(const Lanes *from, int width, double *sums)
 {
-    int16_t narrow[BLOCK];
-    for (int i = 0; i < BLOCK / 8; i++) {
-        const Lanes next = unpack_lanes(from, width, i);
-        ((Lanes *)narrow)[i] = next >> 1 ^ -(next & 1);
-    }
+    uint16_t narrow[BLOCK];
+    unpack_lanes(from, width, narrow);
     for (int i = 0; i < BLOCK; i++)
-        sums[i] += narrow[i];
+        sums[i] += (int16_t)(narrow[i] >> 1 ^ -(narrow[i] & 1));
 }
 
 static void add_two_planes(const Lanes *from, int width, double *sums)
 {
     uint16_t low[BLOCK], high[BLOCK];
     memcpy(low, from, sizeof low);
-    for (int i = 0; i < BLOCK / 8; i++)
-        ((Lanes *)high)[i] = unpack_lanes(from + BLOCK / 8, width - LANE_BITS, i);
+    unpack_lanes(from + BLOCK / 8, width - LANE_BITS, high);
     for (int i = 0; i < BLOCK; i++) {
         const int32_t value = high[i] << LANE_BITS | low[i];
         sums[i] += value >> 1 ^ -(value & 1);
