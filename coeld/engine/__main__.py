@@ -14,7 +14,7 @@ from coeld.engine.process import Engine
 from coeld.engine.serving.agent_link import AgentLink
 from coeld.engine.serving.bench.threads import choose_threads
 from coeld.engine.serving.vision.images import Images
-from coeld.errors import WorkerError
+from coeld.errors import StartError, WorkerError
 from coeld.host.heap import keep_freed_buffers, use_one_heap
 from coeld.host.logs import configure_logging
 from coeld.wire.ipc.events import StartFailed
@@ -44,6 +44,9 @@ def main() -> int:
             f"({exc.strerror or exc}). Choose another network.data_port, or 0 for any free one."
         )
         link.send(StartFailed(message))
+        return 1
+    except StartError as exc:  # the credentials also vanish if the agent has died meanwhile
+        link.send(StartFailed(str(exc)))
         return 1
     try:
         engine.run()

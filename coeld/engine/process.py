@@ -68,7 +68,7 @@ END_S: Final = 0.5
 
 class Engine:
     def __init__(self, options: EngineOptions, link: AgentLink) -> None:
-        """Raises OSError when the data port is taken."""
+        """Raises OSError when the data port is taken, and StartError without credentials."""
         self._options = options
         self._link = link
         self._store = WatchedStore(Path(options.store_dir))

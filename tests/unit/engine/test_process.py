@@ -182,6 +182,13 @@ def test_a_taken_port_is_named(tiny_store) -> None:
         assert agent.close() == 1
 
 
+def test_missing_credentials_are_named_without_a_traceback(tiny_store, tmp_path, capfd) -> None:
+    agent = Engine(tiny_store.root, credentials=tmp_path / "gone")
+    assert "cannot be encrypted" in agent.hear("start_failed")["message"]
+    assert agent.close() == 1
+    assert "Traceback" not in capfd.readouterr().err
+
+
 @pytest.fixture
 def own_store(tiny_store, tmp_path) -> Store:
     """A store that a test may change."""
