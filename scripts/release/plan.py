@@ -104,9 +104,8 @@ PHASES = [
     [[INSTALL]],
     [[REHEARSAL]],  # before the other steps take disk space
     [[PACKAGE], [IMAGE], [API]],  # a test of the API needs 12 GB of free memory
-    [[SOAK], [TESTS], [SWARMS], [INSTALLED], [NETLAB, PARITY], [ARM_BOARD]],
+    [[SOAK, FAULT_TABLE], [TESTS], [SWARMS], [INSTALLED], [NETLAB, PARITY], [ARM_BOARD]],
     [[HOMES], [ONNXRUNTIME, OFFLINE]],
-    [[FAULT_TABLE]],
     [[TIMING]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time."""
