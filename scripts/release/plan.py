@@ -88,7 +88,8 @@ ARM_BOARD = script(
 HOMES = script("homes", "scripts/homes", 30, "image", inputs=FAULTS, root=True)
 ONNXRUNTIME = script("onnxruntime", "scripts/demo --granite --backend onnxruntime", 20)
 OFFLINE = script("offline", "scripts/demo --offline", 10)
-TIMING = suite("timing", "tests", 60, marks="timing")
+TIMING = suite("timing", f"{workers(2)} tests", 60, marks="timing and not idle")
+IDLE = suite("idle", "tests", 30, marks="idle")
 FAULT_TABLE = script("faults", "scripts/faults", 60, inputs=FAULTS, packages="mosquitto", root=True)
 REHEARSAL = script(
     "rehearsal",
@@ -103,6 +104,7 @@ REHEARSAL = script(
 PHASES = [
     [[INSTALL]],
     [[REHEARSAL]],  # before the other steps take disk space
+    [[IDLE]],
     [[PACKAGE], [IMAGE], [API]],  # a test of the API needs 12 GB of free memory
     [[SOAK, FAULT_TABLE], [TESTS], [SWARMS], [INSTALLED], [NETLAB, PARITY], [ARM_BOARD]],
     [[HOMES], [ONNXRUNTIME, OFFLINE]],

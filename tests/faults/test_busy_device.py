@@ -18,6 +18,7 @@ pytestmark = [
     pytest.mark.model,
     pytest.mark.swarm,
     pytest.mark.timing,
+    pytest.mark.idle,
     pytest.mark.measured,
 ]
 CUT_US = 50

@@ -11,7 +11,7 @@ from lab.daemons import driver
 from lab.sizes import sized
 from lab.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.swarm, pytest.mark.timing]
+pytestmark = [pytest.mark.slow, pytest.mark.swarm, pytest.mark.timing, pytest.mark.idle]
 STORY = "Write a long story about a lighthouse keeper."
 SITECUSTOMIZE = """
 import pathlib, sys, threading

@@ -61,6 +61,7 @@ def first_token_s(folder: Path, budgets_mb: list[int]) -> float:
 
 @pytest.mark.slow
 @pytest.mark.timing
+@pytest.mark.idle
 def test_three_devices_start_no_slower_together_than_one_after_the_other(tmp_path, third) -> None:
     alone_s = first_token_s(tmp_path / "alone", [400])
     together_s = first_token_s(tmp_path / "together", [third] * 3)
