@@ -43,7 +43,7 @@ from tests.harness import swiftshader
 ROUNDING = 0.04
 """Logits differ: the CPU rounds activations to int8 for each matrix, the GPU otherwise or not."""
 ONE_OF_EACH_KIND = "llama", "gemma4_edge", "lfm2_moe", "qwen3_5_moe", "qwen4_moe"
-PATIENT = EngineLimits(gpu_start_s=600, gpu_calibration_s=600)
+PATIENT = EngineLimits(gpu_start_s=600, gpu_calibration_s=600, gpu_reply_s=600)
 """SwiftShader compiles and computes on the host's CPU, which may be busy."""
 
 
@@ -241,7 +241,7 @@ def test_weights_leave_shared_memory_when_it_is_short_and_are_then_streamed(moe,
 
 
 def test_a_worker_ends_with_its_engine() -> None:
-    with closing(Client(WEBGPU)) as client:
+    with closing(Client(WEBGPU, PATIENT.gpu_reply_s)) as client:
         client.receive()
         client._socket.close()
         assert client.process.wait(WAIT_S) == 0
@@ -252,7 +252,8 @@ def assert_like_the_cpu(model: OpenModel) -> None:
     with closing(model.gpu):
         model.use_gpu("on")
         assert 0 < error(logits(model, 12), expected) < ROUNDING, model.gpu.status
-        assert (model.gpu.status.state, model.gpu.status.failures) == ("active", 0)
+        status = model.gpu.status
+        assert (status.state, status.failures) == ("active", 0), status.reason
         assert model.runner.gpu.calls >= model.manifest.shape.layers
 
 
@@ -269,6 +270,7 @@ def test_every_family_is_as_near_to_float32_as_on_the_cpu(tmp_path, name) -> Non
     with closing(model.gpu):
         model.use_gpu("on")
         errors = error(logits(model, 12), truth), error(on_cpu, truth)
+        assert model.gpu.status.state == "active", model.gpu.status.reason
     assert errors[0] < 1.5 * errors[1]
     assert model.runner.gpu.calls == 3 * model.manifest.shape.layers + 1
 

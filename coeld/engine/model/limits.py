@@ -42,3 +42,5 @@ class EngineLimits:
     gpu_start_s: float = 15.0
     gpu_calibration_s: float = 40.0
     """Opening a model waits for both, for each provider."""
+    gpu_reply_s: float = 30.0
+    """One reply may take this long. The first run of a graph compiles its shaders."""

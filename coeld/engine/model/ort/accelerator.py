@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from coeld.engine.model.limits import EngineLimits
 from coeld.engine.model.native import structs
 from coeld.engine.model.ort.calibration import GpuCalibration, workloads
-from coeld.engine.model.ort.client import DEADLINE_S, Client
+from coeld.engine.model.ort.client import Client
 from coeld.engine.model.ort.executor import Executor
 from coeld.engine.model.ort.hooks import CALLBACK, GpuExperts, GpuLinear
 from coeld.engine.model.ort.providers import WEBGPU, gpu_providers
@@ -129,14 +129,13 @@ class Accelerator:
         return False
 
     def _calibrate(self) -> None:
-        self._starting = Client(self._provider)
-        self._starting.deadline_s = self._limits.gpu_start_s
+        self._starting = Client(self._provider, self._limits.gpu_start_s)
         executor = self._connect(self._starting, GpuTraffic())
         hooks = structs.GpuHooks(self._hooks.linear, self._hooks.experts, 1, 1)
         self.curves = GpuCalibration(executor, hooks, self._check).measure(
             self._manifest, self._limits.gpu_calibration_s
         )
-        executor.traffic, executor.client.deadline_s = self.traffic, DEADLINE_S
+        executor.traffic, executor.client.deadline_s = self.traffic, self._limits.gpu_reply_s
         experts, least = workloads(self._manifest)["experts"], 0.0 if self._forced else 1.0
         decode, prefill, streamed = (
             round(max(least, experts.speedup(self.curves["experts"], *batch)), 4)
@@ -196,7 +195,7 @@ class Accelerator:
             self._idle_runs = self.traffic.runs
             self._free_if_short()
         elif self._status.state in ("failed", "restarting") and time.monotonic() >= self._retry_s:
-            self._starting = self._starting or Client(self._provider)
+            self._starting = self._starting or Client(self._provider, self._limits.gpu_reply_s)
             if self._starting.readable():
                 self._connect(self._starting, self.traffic)
                 self._activate()

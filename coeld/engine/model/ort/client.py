@@ -4,7 +4,7 @@ import contextlib
 import mmap
 import os
 from math import prod
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,20 +16,17 @@ from coeld.errors import GpuError
 from coeld.host.memfd import memfd_create
 from coeld.store.shape import ALIGN
 
-DEADLINE_S: Final = 30.0
-"""One reply may take this long. The first run of a graph compiles its shaders."""
-
 
 class Client(WorkerProcess):
     """Adds the shared memory to a worker."""
 
-    def __init__(self, provider: Provider) -> None:
+    def __init__(self, provider: Provider, deadline_s: float) -> None:
         self.provider, self._used_bytes = provider, 0
         try:
             self._start()
         except OSError as exc:
             raise GpuError(f"its process cannot be started: {exc}") from exc
-        self.deadline_s = DEADLINE_S
+        self.deadline_s = deadline_s
 
     def _start(self) -> None:
         memory_fd = memfd_create("coeld-gpu")

@@ -49,7 +49,7 @@ class Buffers(Client):
 @pytest.mark.parametrize("name", sorted(TILE_FORMATS))
 def test_every_tiled_format_keeps_its_values_on_the_way_to_the_gpu(name: str) -> None:
     fmt, tiled = TILE_FORMATS[name], random_tiled(np.random.default_rng(1), 48, 512, name)
-    weights, client = Weights.made({"m.w": tiled}), Buffers(WEBGPU)
+    weights, client = Weights.made({"m.w": tiled}), Buffers(WEBGPU, deadline_s=0)
     rows = np.array([*weights.matrix("m", 48, 512), 5, 40, 512])
     (unit,) = linear_units(GpuLinear(matrices=rows.ctypes.data, count=1))
     team = np.array([0, ctypes.cast(one_thread, ctypes.c_void_p).value, 0, 0])
