@@ -36,6 +36,8 @@ from lab.network.clock import Clock
 from lab.network.links import PORTS, Fabric, Link, Profile
 
 COMMAND_BYTES_MAX: Final = 65536
+COMMAND_S: Final = 8.0
+"""A caller on a busy host may be descheduled between connecting and sending. Packets go on."""
 NICENESS: Final = -15
 AUTOGROUP: Final = Path("/proc/self/autogroup")
 
@@ -125,7 +127,7 @@ def obey(fabric: Fabric, command: dict[str, Any]) -> dict[str, Any]:
 def answer(switch: Switch, connection: socket.socket) -> None:
     """One command, one reply; a caller that is slow or wrong is told or dropped."""
     with connection:
-        connection.settimeout(0.2)
+        connection.settimeout(COMMAND_S)
         try:
             line = connection.makefile("rb").readline(COMMAND_BYTES_MAX)
             reply = {"ok": switch.obey(json.loads(line))}
