@@ -50,7 +50,7 @@ def states(status: dict[str, Any]) -> dict[str, str]:
 @contextlib.contextmanager
 def streaming(device: Daemon, path: str, body: Any, method: str = "POST") -> Iterator[Any]:
     """The response, as soon as its head is there."""
-    with contextlib.closing(UnixConnection(device.socket, 120)) as connection:
+    with contextlib.closing(UnixConnection(device.socket, device.wait_s)) as connection:
         connection.request(method, path, json.dumps(body))
         with connection.getresponse() as response:
             yield response

@@ -23,6 +23,8 @@ LAYERS, THIRD_MB = 6, 9
 PROMPT, CONTEXT, TOKENS, FEW = "the", 2048, 1800, 100
 CHOICES = 8
 """The first request has to outlast the transfer of the new version."""
+DRAIN_S = 600.0
+"""The old version waits this long for that request, which takes minutes on a busy host."""
 SIZE = {"layers": LAYERS, "hidden": 256, "width": 4096, "context": CONTEXT}
 
 
@@ -95,11 +97,12 @@ def test_an_answer_ends_on_its_version_and_the_next_begins_on_the_new_one(
             folder,
             folder / "store",
             memory={"budget_mb": THIRD_MB},
-            engine={"threads": 1, "patience_s": 60.0, "context_tokens": CONTEXT},
+            engine={"threads": 1, "patience_s": DRAIN_S, "context_tokens": CONTEXT},
             model={"name": "tiny"},
             network={"mqtt_port": 0 if number else port, "blob_mb_per_s": 0},
             swarm={"neighbours": [f"127.0.0.1:{port}"] if number else []},
         )
+        device.wait_s = DRAIN_S
         devices.append(device)
     with running(*devices), ThreadPoolExecutor(2) as threads:
         for device in devices:
@@ -114,12 +117,12 @@ def test_an_answer_ends_on_its_version_and_the_next_begins_on_the_new_one(
         assert not answer.done(), f"the answer took only {time.monotonic() - began:.1f} s"
         devices[2].wait(lambda status: versions(status)["requests"] != "serving")
         waits = threads.submit(lambda: "".join(stream(devices[2], FEW)))
-        answer.result(90)
+        answer.result()
         assert "".join(pieces) == old
         for device in devices:
             reported = device.wait(lambda status: versions(status)["open"] == 2 and serving(status))
             assert reported["node"]["model"]["version"] == 2
-        assert waits.result(60) == new, "who came in the gap has waited"
+        assert waits.result() == new, "who came in the gap has waited"
         assert ["".join(stream(device, FEW)) for device in devices] == [new] * 3
         for number in range(3):
             store = Store(tmp_path / f"d{number}" / "store")

@@ -41,7 +41,7 @@ def eventually(check: Callable[[], object]) -> None:
         return True
 
     try:
-        until(passes, within_s=WAIT_S, poll_s=0.5)
+        until(passes, poll_s=0.5)
     except Failed:
         raise errors[0] from None
 

@@ -283,15 +283,16 @@ class Runner:
             assert client.coordinators.keys() - {board.name}, f"{board.name} forwards nothing"
 
         def goes_on() -> None:
-            assert client.refusals[401] if revokes else client.coordinators.total() > answers + 1
+            assert client.refusals[401] if revokes else client.coordinators.total() > answers
 
         self.pause(board)
         client.start()
         try:
             eventually(is_forwarded)
             getattr(self, kind)(self.boards[name], *arguments)
-            answers = client.coordinators.total()
-            eventually(goes_on)
+            for _ in range(2):  # the second answer has begun after the step
+                answers = client.coordinators.total()
+                eventually(goes_on)
         finally:
             client.finish()
         for each in {board, self.boards[name]}:
