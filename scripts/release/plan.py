@@ -104,9 +104,9 @@ REHEARSAL = script(
 PHASES = [
     [[INSTALL]],
     [[REHEARSAL]],  # before the other steps take disk space
-    [[IDLE]],
     [[PACKAGE], [IMAGE], [API]],  # a test of the API needs 12 GB of free memory
-    [[SOAK, FAULT_TABLE], [TESTS], [SWARMS], [INSTALLED], [NETLAB, PARITY], [ARM_BOARD]],
+    [[IDLE]],
+    [[SOAK, FAULT_TABLE], [TESTS], [SWARMS, NETLAB], [INSTALLED, PARITY], [ARM_BOARD]],
     [[HOMES], [ONNXRUNTIME, OFFLINE]],
     [[TIMING]],
 ]

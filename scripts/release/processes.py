@@ -14,10 +14,14 @@ CLEANUP_S = 60
 
 
 def run(command: str, log: Path, limit_s: float, stop: Event) -> int | None:
-    """Return the exit status, or None if the limit or `stop` came first."""
+    """Return the exit status, or None if the limit or `stop` came first.
+
+    Linux shares the processor among sessions. In one session, all steps together would get as much
+    as a single daemon.
+    """
     with log.open("ab") as file:
         streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
-        process = subprocess.Popen(["bash", "-c", command], process_group=0, **streams)
+        process = subprocess.Popen(["bash", "-c", command], start_new_session=True, **streams)
     end_s = time.monotonic() + limit_s
     while process.poll() is None:
         if stop.wait(0.05) or time.monotonic() > end_s:
