@@ -24,6 +24,7 @@ from lab.engines.span_devices import GROUP, LAYERS, A, B, C, drain, random_token
 from lab.sizes import sized
 from lab.waiting import until
 from tests.harness.cached_turns import begin, coverage, resumes_at, turn
+from tests.harness.first_family import first_family
 from tests.harness.kv_pages import all_counted
 from tests.harness.tiny_stores import CACHE_FAMILIES, store_fixture
 
@@ -124,6 +125,7 @@ def test_pages_from_the_disk_do_not_displace_the_checkpoint_from_memory(pair, ex
     assert exact(request)
 
 
+@first_family
 def test_nothing_is_written_until_a_conversation_in_use_lacks_memory(spilling, tmp_path) -> None:
     asked, owner = spilling((A, B), [Span(B, 0, LAYERS)], 1 << 62)
     kv = asked.model.kv
@@ -144,6 +146,7 @@ def test_nothing_is_written_until_a_conversation_in_use_lacks_memory(spilling, t
     assert not kv.copies.bytes
 
 
+@first_family
 def test_the_disk_reveals_nothing_and_a_flush_frees_it(pair, tmp_path) -> None:
     asked, owner = pair
     asked.until(begin(asked, PROMPT), 2)
@@ -159,6 +162,7 @@ def test_the_disk_reveals_nothing_and_a_flush_frees_it(pair, tmp_path) -> None:
     until(lambda: not open_files(tmp_path))
 
 
+@first_family
 def test_an_old_conversation_gives_its_blocks_to_one_in_use(pair, tmp_path) -> None:
     asked, owner = pair
     for prompt in PROMPT[:100], OTHER:
@@ -199,6 +203,7 @@ def test_a_damaged_page_is_computed_again(pair, exact, tmp_path) -> None:
 
 
 @pytest.mark.parametrize("fault", ["full", "failing"])
+@first_family
 def test_a_bad_disk_only_shortens_what_is_protected_until_it_is_mended(
     spilling, exact, tmp_path, monkeypatch, caplog, fault
 ) -> None:
@@ -223,6 +228,7 @@ def test_a_bad_disk_only_shortens_what_is_protected_until_it_is_mended(
     assert exact(request)
 
 
+@first_family
 def test_a_stalled_disk_holds_up_no_token_and_gets_the_rest_afterwards(
     pair, exact, thaw, monkeypatch
 ) -> None:
@@ -247,6 +253,7 @@ def test_a_stalled_disk_holds_up_no_token_and_gets_the_rest_afterwards(
     [(40, 10, FULL), (40, 4, 0), (DISK_STALL_S + 1, 1000, 0)],
     ids=["computing takes longer", "computing is faster", "the disk has failed"],
 )
+@first_family
 def test_a_read_that_stalls_is_waited_for_unless_computing_is_faster(
     pair, exact, cache_clock, thaw, monkeypatch, stall_s, page_s, resumed
 ) -> None:

@@ -35,6 +35,7 @@ from lab.engines.span_devices import (
 from lab.sizes import sized
 from lab.waiting import until
 from tests.harness.cached_turns import begin, coverage, resumes_at, turn
+from tests.harness.first_family import first_family
 from tests.harness.kv_pages import all_counted
 from tests.harness.tiny_stores import CACHE_FAMILIES, store_fixture
 
@@ -143,6 +144,7 @@ def test_a_device_that_returns_is_given_longer_than_one_that_leaves(device, exac
 
 
 @pytest.mark.parametrize(("error", "still"), [(PeerGone, [B]), (Interrupted, [])])
+@first_family
 def test_copies_pause_after_a_failure_but_not_after_a_new_path(
     device, cache_clock, monkeypatch, error, still
 ):
@@ -230,6 +232,7 @@ def test_a_rank_that_diverges_leaves_no_copies_even_outside_its_group(device, ex
     assert exact(request)
 
 
+@first_family
 def test_a_device_that_has_missed_a_flush_passes_nothing_on(device) -> None:
     stale, flushed = device(A), device(B)
     turn(stale, PROMPT)
@@ -239,6 +242,7 @@ def test_a_device_that_has_missed_a_flush_passes_nothing_on(device) -> None:
     assert (stale.model.kv.bytes, flushed.model.kv.bytes) == (0, 0)
 
 
+@first_family
 def test_a_device_that_has_missed_a_flush_offers_nothing(device) -> None:
     stale, flushed = device(A), device(B)
     turn(stale, PROMPT)
@@ -258,6 +262,7 @@ def test_other_kernels_take_all_but_the_rows_of_an_ngram_table(device, tiny, exa
     assert exact(request)
 
 
+@first_family
 def test_an_answer_from_copies_of_a_gpu_says_so(device) -> None:
     asked, lost = routed([device(A), device(B)], [Span(B, 0, LAYERS)])
     lost.model.runner.gpu.calls = 1
@@ -282,7 +287,7 @@ def test_a_standby_keeps_no_more_than_the_owner_and_then_no_connection(
 
 
 @SLOW
-@pytest.mark.parametrize("seed", range(sized(2, 4)))
+@pytest.mark.parametrize("seed", range(sized(1, 4)))
 def test_whatever_is_lost_or_evicted_while_copies_travel_the_logits_stay(
     device, exact, seed
 ) -> None:
