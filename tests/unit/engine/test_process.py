@@ -6,6 +6,7 @@ import resource
 import shutil
 import socket
 import subprocess
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
@@ -20,11 +21,21 @@ from tests.harness.engine import NODE, Engine, swarm_with_table
 
 
 @pytest.fixture
-def agent(tiny_store):
-    made = Engine(tiny_store.root)
-    made.ready = made.hear("ready")
-    yield made
-    made.close()
+def start():
+    """Starts engines that are ready, and that end with the test."""
+    with ExitStack() as stack:
+
+        def make(store: Store, **options) -> Engine:
+            made = stack.enter_context(closing(Engine(store.root, **options)))
+            made.ready = made.hear("ready")
+            return made
+
+        yield make
+
+
+@pytest.fixture
+def agent(start, tiny_store):
+    return start(tiny_store)
 
 
 def open_all(agent: Engine, tiny) -> None:
@@ -42,23 +53,19 @@ def test_an_engine_measures_itself_opens_loads_and_answers(agent, tiny) -> None:
     done = agent.hear("done", "error")
     assert (done["id"], done["completion_tokens"], done["finish_reason"]) == ("one", 8, "length")
     stats = agent.stats_when(lambda stats: stats["steps"] == "1 graph, 0 cuts")
-    assert stats["steps"] == "1 graph, 0 cuts"
     assert stats["weights_bytes"] == tiny.weights_bytes
     assert stats["requests"] == 0
 
 
-def test_nothing_is_kept_or_reported_outside_the_store(tiny_store, tiny, tmp_path) -> None:
+def test_nothing_is_kept_or_reported_outside_the_store(start, tiny_store, tiny, tmp_path) -> None:
     """ONNX Runtime would, unless a CI service's variables are there."""
     known = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
     quiet = partial(subprocess.Popen, env={**known, "HOME": str(tmp_path)})
-    engine = Engine(tiny_store.root, start=quiet)
-    try:
-        engine.hear("ready")
-        open_all(engine, tiny)
-        assert engine.answer("one")[1]["ev"] == "done"
-        assert not list(tmp_path.rglob("*"))
-    finally:
-        engine.close()
+    engine = start(tiny_store, start=quiet)
+    open_all(engine, tiny)
+    assert engine.answer("one")[1]["ev"] == "done"
+    assert not list(tmp_path.rglob("*"))
+    engine.close()
     assert not list(tmp_path.rglob("*"))
 
 
@@ -168,9 +175,7 @@ def test_a_request_cancelled_before_its_turn_is_never_run(agent, tiny) -> None:
     assert agent.stats_when(lambda stats: stats["requests"] == 0)
 
 
-def test_a_vanished_agent_ends_the_engine(tiny_store) -> None:
-    agent = Engine(tiny_store.root)
-    agent.hear("ready")
+def test_a_vanished_agent_ends_the_engine(agent) -> None:
     assert agent.close() == 0
 
 
@@ -196,45 +201,37 @@ def own_store(tiny_store, tmp_path) -> Store:
     return Store(tmp_path / "store")
 
 
-def test_of_many_lots_only_those_fail_whose_blobs_are_damaged(own_store, tiny) -> None:
+def test_of_many_lots_only_those_fail_whose_blobs_are_damaged(start, own_store, tiny) -> None:
     path = own_store.blob_path(tiny.experts[1][2])
     path.chmod(0o644)
     path.write_bytes(path.read_bytes()[:-1] + b"!")
-    agent = Engine(own_store.root)
-    try:
-        agent.hear("ready")
-        agent.say("open", model="tiny", hash="")
-        agent.hear("opened")
-        agent.load(tiny.demand().lots())
-        failed, loaded = agent.hear("load_failed"), agent.hear("loaded")
-        assert failed["lots"] == [[1, 2]]
-        assert path.name in failed["why"]
-        assert len(loaded["lots"]) == 23
-        assert [1, 2] not in loaded["lots"]
-    finally:
-        agent.close()
+    agent = start(own_store)
+    agent.say("open", model="tiny", hash="")
+    agent.hear("opened")
+    agent.load(tiny.demand().lots())
+    failed, loaded = agent.hear("load_failed"), agent.hear("loaded")
+    assert failed["lots"] == [[1, 2]]
+    assert path.name in failed["why"]
+    assert len(loaded["lots"]) == 23
+    assert [1, 2] not in loaded["lots"]
 
 
 @pytest.mark.parametrize("part", ["head", "tokenizer"])
 def test_a_model_with_a_damaged_part_is_not_opened_until_it_is_whole(
-    own_store, tiny, part: str
+    start, own_store, tiny, part: str
 ) -> None:
     blob = getattr(tiny, part)
     path = own_store.blob_path(blob)
     whole = path.read_bytes()
     path.chmod(0o644)
     path.write_bytes(whole[:-2] + b" }")
-    agent = Engine(own_store.root)
-    try:
-        agent.hear("ready")
-        agent.say("open", model="tiny", hash="")
-        assert path.name in agent.hear("failed", "opened")["failure"]["message"]
-        with own_store.lock():
-            own_store.put(whole)
-        agent.say("open", model="tiny", hash="")
-        assert agent.hear("failed", "opened")["ev"] == "opened"
-    finally:
-        agent.close()
+    agent = start(own_store)
+    agent.say("open", model="tiny", hash="")
+    assert path.name in agent.hear("failed", "opened")["failure"]["message"]
+    with own_store.lock():
+        own_store.put(whole)
+    agent.say("open", model="tiny", hash="")
+    assert agent.hear("failed", "opened")["ev"] == "opened"
 
 
 def test_a_model_that_finds_no_room_in_memory_is_not_opened(agent, tiny) -> None:
@@ -250,15 +247,11 @@ def test_a_model_that_finds_no_room_in_memory_is_not_opened(agent, tiny) -> None
     open_all(agent, tiny)
 
 
-def test_the_context_follows_the_layout(tiny_store, tiny) -> None:
-    engine = Engine(tiny_store.root, context=0)
-    try:
-        engine.hear("ready")
-        open_all(engine, tiny)
-        layout = layout_of(tiny.shape, {NODE: tiny.demand().lots()}, context_tokens=(300, 500))
-        engine.follow(RouteTable(tiny.hash, layout))
-        assert engine.hear("context")["tokens"] == 500  # this family has an 8-bit cache
-        engine.say("generate", id="long", ask={"prompt": [5] * 501})
-        assert engine.hear("done", "error")["tokens"] == [501, 500]
-    finally:
-        engine.close()
+def test_the_context_follows_the_layout(start, tiny_store, tiny) -> None:
+    engine = start(tiny_store, context=0)
+    open_all(engine, tiny)
+    layout = layout_of(tiny.shape, {NODE: tiny.demand().lots()}, context_tokens=(300, 500))
+    engine.follow(RouteTable(tiny.hash, layout))
+    assert engine.hear("context")["tokens"] == 500  # this family has an 8-bit cache
+    engine.say("generate", id="long", ask={"prompt": [5] * 501})
+    assert engine.hear("done", "error")["tokens"] == [501, 500]

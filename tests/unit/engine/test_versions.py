@@ -52,9 +52,14 @@ def test_each_version_answers_with_its_own_weights(engine, two_versions) -> None
     assert engine.answer("three", max_tokens=24)[0] == old
 
 
-def test_what_is_under_way_fails_when_its_version_goes(engine, two_versions) -> None:
+def test_opening_a_version_again_keeps_its_lots_and_another_fails_its_requests(
+    engine, two_versions
+) -> None:
     first, second = two_versions.versions("tiny")
     opens(engine, first)
+    engine.say("open", model="tiny", hash=first.hash)
+    assert engine.hear("opened")["hash"] == first.hash
+    assert engine.stats()["lots"] == 24
     engine.generate("long", max_tokens=200)
     engine.hear("token")
     engine.say("open", model="tiny", hash=second.hash)
@@ -62,39 +67,22 @@ def test_what_is_under_way_fails_when_its_version_goes(engine, two_versions) -> 
     assert engine.hear("opened")["hash"] == second.hash
 
 
-def test_asked_twice_to_open_a_version_it_keeps_what_is_loaded(engine, two_versions) -> None:
-    first = two_versions.versions("tiny")[0]
-    opens(engine, first)
-    engine.say("open", model="tiny", hash=first.hash)
-    assert engine.hear("opened")["hash"] == first.hash
-    assert engine.stats()["lots"] == 24
-
-
-def test_a_version_that_is_damaged_does_not_take_the_place_of_one_that_works(
+def test_a_damaged_version_is_named_and_does_not_replace_one_that_works(
     engine, two_versions
 ) -> None:
     first, second = two_versions.versions("tiny")
-    opens(engine, first)
-    path = two_versions.blob_path(second.trunk[0])
-    path.chmod(0o644)
-    path.write_bytes(bytes(path.stat().st_size))
-    engine.say("open", model="tiny", hash=second.hash)
-    assert engine.hear("failed", "opened")["failure"]["type"] == "BadChecksum"
-    assert engine.answer("still", max_tokens=4)[1]["ev"] == "done"
-
-
-def test_a_damaged_part_is_named_even_while_somebody_else_changes_the_store(
-    engine, two_versions
-) -> None:
-    second = two_versions.versions("tiny")[1]
     path = two_versions.blob_path(second.trunk[1])
     path.chmod(0o644)
     path.write_bytes(bytes(path.stat().st_size))
-    with two_versions.lock():  # so it cannot be removed
+    with two_versions.lock():  # somebody else changes the store, so it cannot be removed
         engine.say("open", model="tiny", hash=second.hash)
         failed = engine.hear("failed", "opened")
     assert failed["failure"]["type"] == "BadChecksum"
     assert path.name in failed["failure"]["message"]
+    opens(engine, first)
+    engine.say("open", model="tiny", hash=second.hash)
+    assert engine.hear("failed", "opened")["failure"]["type"] == "BadChecksum"
+    assert engine.answer("still", max_tokens=4)[1]["ev"] == "done"
 
 
 def test_peers_of_the_old_version_are_hung_up_on(two_versions) -> None:
