@@ -19,8 +19,9 @@ from coeld.engine.core.request import Request, Scoring
 from coeld.engine.model.batch import ImageSpan
 from coeld.engine.serving.bench.measure import TokenCollector
 from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
+from lab.sizes import sized
 
-SEEDS = range(200)
+SEEDS = range(sized(80, 200))
 
 
 def error_allowed(kl_budget: float) -> float:

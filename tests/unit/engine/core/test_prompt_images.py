@@ -5,7 +5,6 @@ That positions and masks are right is the business of tests/golden/test_vision.p
 
 import zlib
 from concurrent.futures import Future
-from functools import cache
 
 import numpy as np
 import pytest
@@ -67,75 +66,58 @@ class Images:
         return request.listener.tokens
 
 
-@pytest.fixture(scope="module")
-def stores(tmp_path_factory):
-    @cache
-    def store(family: str) -> Store:
-        root = tmp_path_factory.mktemp(family)
-        import_file(made := Store(root / "store"), write_hybrid(root / "source", family), "tiny")
-        return made
-
-    return store
-
-
-@pytest.fixture(params=KINDS)
+@pytest.fixture(scope="module", params=KINDS)
 def family(request):
     return request.param
 
 
-@pytest.fixture
-def make(stores, family):
-    store, made = stores(family), []
-
-    def device(node=D, **options) -> Device:
-        made.append(Device(store.manifest("tiny"), store, node, **options))
-        return made[-1]
-
-    yield device
-    for each in made:
-        each.close()
+@pytest.fixture(scope="module")
+def tiny_store(family, tmp_path_factory) -> Store:
+    root = tmp_path_factory.mktemp(family)
+    import_file(store := Store(root / "store"), write_hybrid(root / "source", family), "tiny")
+    return store
 
 
-def test_the_next_turn_encodes_nothing_and_another_image_misses_the_cache(make, family) -> None:
-    device = make()
-    first = Images(family).answer(device)
+def test_the_next_turn_encodes_nothing_and_another_image_misses_the_cache(device, family) -> None:
+    asked = device(D)
+    first = Images(family).answer(asked)
     again, longer = Images(family), [*PROMPT, *first, 7, 8]
-    request = again.submit(device, longer)
-    device.finish()
+    request = again.submit(asked, longer)
+    asked.finish()
     assert (again.encoded, request.stats.reused >= len(PROMPT)) == ([], True)
-    assert request.listener.tokens == Images(family).answer(make(), longer)
+    assert request.listener.tokens == Images(family).answer(device(D), longer)
 
     other = Images(family, seeds=(1, 3))
-    request = other.submit(device)
-    device.finish()
+    request = other.submit(asked)
+    asked.finish()
     assert request.stats.reused < GRIDS[1][0]
-    assert request.listener.tokens == Images(family, seeds=(1, 3)).answer(make()) != first
+    assert request.listener.tokens == Images(family, seeds=(1, 3)).answer(device(D)) != first
 
 
-def test_others_are_answered_while_an_image_is_encoded(make, family) -> None:
-    device, slow = make(), Images(family, ready=False)
-    waiting, text = slow.submit(device), device.submit(5)
-    device.until(text, 5)
+def test_others_are_answered_while_an_image_is_encoded(device, family) -> None:
+    asked, slow = device(D), Images(family, ready=False)
+    waiting, text = slow.submit(asked), asked.submit(5)
+    asked.until(text, 5)
     assert waiting.computed == GRIDS[0][0]
     slow.finish()
-    others = [device.submit(4, PROMPT[n : 3 * n]) for n in (2, 30, 70)]
-    device.finish()
-    assert waiting.listener.tokens == Images(family).answer(alone := make())
+    others = [asked.submit(4, PROMPT[n : 3 * n]) for n in (2, 30, 70)]
+    asked.finish()
+    assert waiting.listener.tokens == Images(family).answer(alone := device(D))
     assert all(each.listener.tokens == alone.answer(4, each.prompt) for each in others)
 
 
-def test_a_failed_encoder_ends_its_request_and_cancels_the_other_images(make, family) -> None:
-    device, images = make(), Images(family, ready=False)
+def test_a_failed_encoder_ends_its_request_and_cancels_the_other_images(device, family) -> None:
+    asked, images = device(D), Images(family, ready=False)
     images.futures[0].set_exception(ModelError("the encoder is damaged"))
     with pytest.raises(ModelError, match="damaged"):
-        images.answer(device)
+        images.answer(asked)
     assert images.futures[1].cancelled()
-    assert not device.scheduler.active
+    assert not asked.scheduler.active
 
 
 @pytest.mark.parametrize("way", ["ranks", "stages"])
-def test_several_devices_give_the_same_tokens_if_one_fails(make, family, way, computed) -> None:
-    devices = [make(node) for node in (A, B, C)]
+def test_several_devices_give_the_same_tokens_if_one_fails(device, family, way, computed) -> None:
+    devices = [device(node) for node in (A, B, C)]
     leader = (gathered(devices) if way == "ranks" else routed(devices, CHAIN))[0]
     images = Images(family)
     request = leader.until(images.submit(leader), 4)
@@ -147,4 +129,4 @@ def test_several_devices_give_the_same_tokens_if_one_fails(make, family, way, co
     assert request.stalls.durations_s
     ranks = 3 if way == "ranks" else 1
     assert max(computed.values()) < 64 * ranks, "the images are not prefilled again"
-    assert (request.listener.tokens, images.encoded) == (Images(family).answer(make()), [0, 1])
+    assert (request.listener.tokens, images.encoded) == (Images(family).answer(device(D)), [0, 1])

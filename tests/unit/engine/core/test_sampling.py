@@ -10,9 +10,22 @@ from lab.sizes import sized
 from tests.harness.seeds import seeds
 
 
-def draws(logits, sampling: Sampling, count: int) -> set[int]:
+def chosen(logits, sampling: Sampling, count: int) -> list[int]:
     generator = sampling.generator()
-    return {choose(logits, sampling, generator) for _ in range(count)}
+    return [choose(logits, sampling, generator) for _ in range(count)]
+
+
+def draws(logits, sampling: Sampling, count: int) -> set[int]:
+    return set(chosen(logits, sampling, count))
+
+
+def candidates(logits, sampling: Sampling) -> set[int]:
+    """By sorting all: the most that can be drawn."""
+    order = np.argsort(-logits, kind="stable")
+    order = order[: sampling.top_k] if sampling.top_k else order
+    weights = np.exp((logits[order].astype(np.float64) - logits.max()) / sampling.temperature)
+    kept = int(np.searchsorted(np.cumsum(weights), sampling.top_p * weights.sum())) + 1
+    return set(order[:kept].tolist())
 
 
 def test_greedy_takes_the_likeliest_and_the_lowest_id_among_equals() -> None:
@@ -20,28 +33,18 @@ def test_greedy_takes_the_likeliest_and_the_lowest_id_among_equals() -> None:
     assert choose(logits, Sampling(), np.random.default_rng()) == 1
 
 
-@pytest.mark.parametrize("seed", range(sized(5, 20)))
-def test_top_k_draws_from_the_k_likeliest_only(seed: int) -> None:
-    logits = np.random.default_rng(seed).standard_normal(50).astype(np.float32)
-    allowed = set(np.argsort(-logits)[:5].tolist())
-    assert draws(logits, Sampling(1.5, top_k=5, seed=seed), 300) <= allowed
+@pytest.mark.parametrize("seed", range(sized(3, 20)))
+@pytest.mark.parametrize(
+    ("size", "scale", "options"),
+    [(50, 1, {"temperature": 1.5, "top_k": 5}), (30, 3, {"temperature": 1.0, "top_p": 0.8})],
+)
+def test_top_k_and_top_p_draw_only_from_their_candidates(size, scale, options, seed) -> None:
+    logits = (np.random.default_rng(seed).standard_normal(size) * scale).astype(np.float32)
+    sampling = Sampling(seed=seed, **options)
+    assert draws(logits, sampling, 300) <= candidates(logits, sampling)
 
 
-@pytest.mark.parametrize("seed", range(sized(5, 20)))
-def test_top_p_keeps_the_smallest_set_that_reaches_p(seed: int) -> None:
-    logits = (np.random.default_rng(seed).standard_normal(30) * 3).astype(np.float32)
-    p = np.exp(logits.astype(np.float64))
-    p /= p.sum()
-    allowed, mass = set(), 0.0
-    for token in np.argsort(-p):
-        allowed.add(int(token))
-        mass += p[token]
-        if mass >= 0.8:
-            break
-    assert draws(logits, Sampling(1.0, top_p=0.8, seed=seed), 300) <= allowed
-
-
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sized(2, 5)))
 @pytest.mark.parametrize("top_k", [0, 20])
 def test_min_p_keeps_what_is_likely_enough_beside_the_likeliest(seed: int, top_k: int) -> None:
     logits = (np.random.default_rng(seed).standard_normal(50) * 2).astype(np.float32)
@@ -56,17 +59,14 @@ def test_with_temperature_last_the_filters_see_the_models_own_probabilities(cuto
     logits = -np.arange(8, dtype=np.float32)
     assert draws(logits, Sampling(2.0, seed=1, **cutoff), 300) == {0, 1, 2, 3, 4}
     sampling = Sampling(2.0, seed=1, temperature_last=True, **cutoff)
-    generator = sampling.generator()
-    counts = np.bincount([choose(logits, sampling, generator) for _ in range(1000)])
+    counts = np.bincount(chosen(logits, sampling, 1000))
     weights = np.exp(logits[:3] / 2)
     assert counts / 1000 == pytest.approx(weights / weights.sum(), abs=0.05)
 
 
 def test_draws_follow_the_softmax_at_the_given_temperature() -> None:
     logits = np.array([0.0, 1.0, 2.0], np.float32)
-    sampling = Sampling(temperature=2.0, seed=1)
-    generator = sampling.generator()
-    counts = np.bincount([choose(logits, sampling, generator) for _ in range(20_000)], minlength=3)
+    counts = np.bincount(chosen(logits, Sampling(temperature=2.0, seed=1), 20_000), minlength=3)
     expected = np.exp(logits / 2.0) / np.exp(logits / 2.0).sum()
     assert np.abs(counts / 20_000 - expected).max() < 0.015
 
@@ -74,11 +74,7 @@ def test_draws_follow_the_softmax_at_the_given_temperature() -> None:
 @pytest.mark.parametrize("seed", [42, -1, -(1 << 63), (1 << 63) - 1])
 def test_any_64_bit_seed_gives_draws_of_its_own(seed: int) -> None:
     logits = np.zeros(1000, np.float32)
-    runs = []
-    for one in (seed, seed, seed ^ 1):
-        sampling = Sampling(1.0, seed=one)
-        generator = sampling.generator()
-        runs.append([choose(logits, sampling, generator) for _ in range(20)])
+    runs = [chosen(logits, Sampling(1.0, seed=one), 20) for one in (seed, seed, seed ^ 1)]
     assert runs[0] == runs[1] != runs[2]
 
 
@@ -95,15 +91,6 @@ def test_a_token_is_drawn_at_any_temperature_from_any_logits(
         assert logits[token] > -np.inf
         if temperature < 1e-50 or top_p < 0.01 or top_k == 1:
             assert logits[token] == logits.max()
-
-
-def candidates(logits, sampling: Sampling) -> set[int]:
-    """By sorting all: the most that can be drawn."""
-    order = np.argsort(-logits, kind="stable")
-    order = order[: sampling.top_k] if sampling.top_k else order
-    weights = np.exp((logits[order].astype(np.float64) - logits.max()) / sampling.temperature)
-    kept = int(np.searchsorted(np.cumsum(weights), sampling.top_p * weights.sum())) + 1
-    return set(order[:kept].tolist())
 
 
 @pytest.mark.parametrize("seed", seeds(range(60), quick=16))

@@ -3,7 +3,6 @@
 from itertools import groupby
 from random import Random
 
-import numpy as np
 import pytest
 
 from coeld.engine.core import batching
@@ -13,10 +12,10 @@ from coeld.engine.core.request import Request
 from coeld.engine.core.sampler import Sampler, Sampling
 from coeld.engine.model.limits import EngineLimits
 from coeld.engine.parallel.pipeline import Pipeline
-from coeld.engine.serving.bench.measure import TokenCollector, finish, logits_of
+from coeld.engine.serving.bench.measure import TokenCollector, finish
 from coeld.sizing.facts import CHUNK_TOKENS
 from lab.engines.clocks import PASS_S, TOKEN_S
-from lab.engines.span_devices import CHAIN, PROMPT, A, B, C, D, gathered, random_tokens, routed
+from lab.engines.span_devices import CHAIN, PROMPT, A, B, C, gathered, random_tokens, routed
 from tests.harness.logits import Recording
 from tests.harness.seeds import seeds
 
@@ -107,7 +106,7 @@ def test_a_cancelled_prompt_stays_cached_as_far_as_it_was_computed(device) -> No
 
 
 @pytest.mark.parametrize("seed", seeds(range(6), quick=3))
-def test_logits_do_not_depend_on_neighbours_placement_or_drafts(device, seed: int) -> None:
+def test_logits_do_not_depend_on_neighbours_placement_or_drafts(device, exact, seed: int) -> None:
     rng, devices, requests = Random(seed), [device(node) for node in (A, B, C)], []
     asked = (gathered(devices) if seed % 3 == 2 else routed(devices, CHAIN * (seed % 3)))[0]
     asked.scheduler.speculate = True
@@ -117,11 +116,7 @@ def test_logits_do_not_depend_on_neighbours_placement_or_drafts(device, seed: in
         for _ in range(rng.randrange(5)):
             asked.scheduler.turn()
     asked.finish()
-    alone = device(D).model
-    for request in requests:
-        rows = range(len(request.prompt) - 1, len(request.tokens) - 1)
-        expected = logits_of(alone, request.tokens[:-1], rows)
-        assert np.array_equal(request.sampler.logits, expected), f"{seed=}"
+    assert all(map(exact, requests)), f"{seed=}"
 
 
 @pytest.mark.parametrize("stages", [1, 3])

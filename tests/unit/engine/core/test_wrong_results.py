@@ -26,6 +26,7 @@ from lab.engines.span_devices import (
     random_tokens,
     routed,
 )
+from lab.sizes import sized
 
 
 def corrupt(device, method: str, change, times: float = np.inf) -> None:
@@ -162,7 +163,7 @@ def test_a_self_test_uses_the_excluded_device_and_discards_nothing(device, misco
 
 
 @pytest.mark.parametrize("culprit", [C, D], ids=["a relapse", "another device"])
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", range(sized(1, 2)))
 def test_a_relapse_discards_only_the_pages_since_the_return(device, culprit, seed) -> None:
     """The pages since the return are spoilt, so any that stayed would change the text."""
     rng, devices = Random(seed), gathered([device(node) for node in (A, B, C, D)])

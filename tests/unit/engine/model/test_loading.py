@@ -7,15 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from coeld.engine.core.request import Request
 from coeld.engine.model.weights import NICENESS, side_by_side
-from coeld.engine.serving.bench.measure import TokenCollector, logits_of
+from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.open_model import FLOWING_S, OpenModel
 from coeld.ids import Lot
-from lab.engines.span_devices import A
+from lab.engines.span_devices import PROMPT, A, Device
 from lab.waiting import WAIT_S
-
-PROMPT, TOKENS = list(range(5, 14)), 30
 
 
 class Gate:
@@ -30,38 +27,23 @@ class Gate:
 
 
 @pytest.fixture
-def model(device) -> OpenModel:
-    return device(A).model
+def asked(device) -> Device:
+    return device(A)
 
 
 @pytest.fixture
-def expected(model) -> list[int]:
-    listener = start(model)
-    finish(model)
-    return listener.tokens
+def model(asked) -> OpenModel:
+    return asked.model
 
 
-def start(model: OpenModel) -> TokenCollector:
-    listener = TokenCollector()
-    model.scheduler.submit(Request("r", PROMPT, TOKENS, listener))
-    for _ in range(5):
-        model.scheduler.turn()
-    return listener
-
-
-def finish(model: OpenModel) -> None:
-    while model.scheduler.active:
-        model.scheduler.turn()
-
-
-def test_what_is_still_in_memory_is_not_read_again(model, expected, monkeypatch) -> None:
-    listener = start(model)
+def test_what_is_still_in_memory_is_not_read_again(asked, model, expected, monkeypatch) -> None:
+    listener = asked.until(asked.submit(), 5).listener
     monkeypatch.setattr(model.experts._store, "read", None)
     of_a_pass = model.experts.held
     model.experts.drop([Lot(0, 0)])
     model.experts.load([Lot(0, 0)])
     del of_a_pass
-    finish(model)
+    asked.finish()
     assert listener.tokens == expected
 
 
@@ -70,10 +52,10 @@ def test_what_was_dropped_is_in_memory_until_no_pass_runs_on_it(
 ) -> None:
     held, run = weakref.ref(model.experts.held.weights[Lot(1, 0)][0]), model.runner.forward
 
-    def dropping(*asked):
+    def dropping(*arguments):
         model.experts.drop([Lot(1, 0)])
         assert held() is not None
-        return run(*asked)
+        return run(*arguments)
 
     monkeypatch.setattr(model.runner, "forward", dropping)
     assert int(logits_of(model, PROMPT, [8]).argmax()) == expected[0]
@@ -88,7 +70,7 @@ def test_a_pass_that_is_the_last_to_hold_a_lot_does_not_wait_for_the_disk(
     experts.drop([Lot(2, 0)])
     of_a_pass = [experts.held]
     experts.drop([Lot(1, 0)])
-    monkeypatch.setattr(experts._store, "read", lambda *asked: gate() or read(*asked))
+    monkeypatch.setattr(experts._store, "read", lambda *arguments: gate() or read(*arguments))
     with ThreadPoolExecutor(2) as threads:
         threads.submit(experts.load, [Lot(2, 0)])
         assert gate.reached.wait(WAIT_S)
@@ -116,7 +98,7 @@ def test_work_side_by_side_comes_back_in_order_and_fails_in_its_turn() -> None:
         next(values)
 
 
-def test_loading_gives_way_while_tokens_flow(model) -> None:
+def test_loading_gives_way_while_tokens_flow(asked, model) -> None:
     own = os.getpriority(os.PRIO_PROCESS, os.getpid())
 
     def nice(_item: int) -> int:
@@ -126,17 +108,15 @@ def test_loading_gives_way_while_tokens_flow(model) -> None:
         return set(side_by_side(nice, range(4), model.is_answering))
 
     assert niceness() == {own}
-    start(model)
-    model.scheduler.turn()
+    asked.until(asked.submit(), 6)
     assert niceness() == {min(own + NICENESS, 19)}
-    finish(model)
+    asked.finish()
     assert niceness() == {own}
     assert os.getpriority(os.PRIO_PROCESS, threading.get_native_id()) == own
 
 
-def test_a_request_that_waits_is_no_reason_to_give_way(model) -> None:
-    start(model)
-    model.scheduler.turn()
+def test_a_request_that_waits_is_no_reason_to_give_way(asked, model) -> None:
+    asked.until(asked.submit(), 6)
     assert model.is_answering()
     model.board.clock.advance(FLOWING_S)
     assert not model.is_answering()

@@ -10,6 +10,7 @@ from onnx import helper, numpy_helper
 
 from coeld.compression.weights import dequantize, pack, unpack
 from coeld.engine.model.quantizer import quantize
+from lab.sizes import sized
 from tests.reference.scale_search import search
 
 LOW = [2, 3, 4]
@@ -33,7 +34,7 @@ def ordinary(seed: int, rows: int = 6, columns: int = 128) -> np.ndarray:
 
 
 @pytest.mark.parametrize("block", [32, 64])
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sized(2, 5)))
 def test_at_8_bits_no_weight_is_off_by_more_than_half_a_step(block: int, seed: int) -> None:
     weight = awkward(seed)
     with np.errstate(all="raise", under="ignore"):
@@ -45,7 +46,7 @@ def test_at_8_bits_no_weight_is_off_by_more_than_half_a_step(block: int, seed: i
 
 
 @pytest.mark.parametrize("bits", LOW)
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sized(2, 5)))
 def test_a_searched_scale_is_never_worse_than_the_plain_one(bits: int, seed: int) -> None:
     weight, block = awkward(seed), 32
     importance = np.random.default_rng(seed).uniform(0, 1, 256).astype(np.float32)

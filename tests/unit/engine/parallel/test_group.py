@@ -44,6 +44,7 @@ from lab.engines.span_devices import (
 )
 from lab.models.importing import import_file
 from lab.models.tiny_gguf import write_tiny_llama
+from lab.sizes import sized
 from lab.waiting import until
 
 
@@ -51,7 +52,7 @@ def half_way(asked, **fields):
     return asked.until(asked.submit(**fields), TOKENS // 2)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", sized((0, 2, 5, 7), range(8)))
 def test_wherever_experts_are_the_logits_are_those_of_one_device(device, expected, seed) -> None:
     rng = Random(seed)
     nodes = [A, B, C, D][: rng.randint(2, 4)]
@@ -147,11 +148,8 @@ def test_a_slow_rank_is_waited_for(device, expected, monkeypatch) -> None:
 
     monkeypatch.setattr(devices[1].model.runner, "forward", slow)
     devices[0].finish()
-    assert (request.listener.tokens, devices[0].failed, request.stalls.durations_s) == (
-        expected,
-        [],
-        [],
-    )
+    assert request.listener.tokens == expected
+    assert (devices[0].failed, request.stalls.durations_s) == ([], [])
     assert devices[0].pongs[B] > 12, "more than two deadlines have passed"
 
 
@@ -176,11 +174,8 @@ def test_lots_move_in_mid_answer_and_nobody_is_blamed(device, expected) -> None:
         each.model.experts.drop(old)
     gathered(devices)
     devices[0].finish()
-    assert (request.listener.tokens, devices[0].failed, request.stalls.durations_s) == (
-        expected,
-        [],
-        [],
-    )
+    assert request.listener.tokens == expected
+    assert (devices[0].failed, request.stalls.durations_s) == ([], [])
 
 
 def test_a_group_goes_on_without_a_replica_that_is_dropped_in_mid_answer(device, expected) -> None:
@@ -218,7 +213,7 @@ def wide(tmp_path_factory):
     return store.manifest("wide"), store
 
 
-@pytest.mark.parametrize("ranks", [2, 3, 4, 7])
+@pytest.mark.parametrize("ranks", sized([2, 3, 7], [2, 3, 4, 7]))
 def test_a_prefill_sends_less_than_two_copies_of_its_sums_in_a_group_of_any_size(
     wide, ranks
 ) -> None:

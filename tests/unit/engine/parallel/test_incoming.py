@@ -10,7 +10,7 @@ from coeld.errors import PeerError
 from coeld.wire.layout import Block
 from lab.engines.span_devices import LAYERS, LOTS, A, B, C, drain, routed
 
-RANKS = RankInfo(A, 1, ("127.0.0.1", 1), b""), RankInfo(B, 1, ("127.0.0.1", 1), b"")
+RANKS = RankInfo(A, 1, ("", 0), b""), RankInfo(B, 1, ("", 0), b"")
 WHOLE = (Block(B, 0, LAYERS, 0, len(LOTS)),)
 HALVES = Block(A, 0, 1, 0, 4), Block(B, 0, 1, 4, 8)
 OPENED = Lead(WHOLE, ()), Open(Opening([(1, []), (2, [])]))
@@ -30,6 +30,17 @@ BAD_STAGES = {
 def forward(*segments, hidden=None, **batch) -> Forward:
     packed = None if hidden is None else frames.pack_rows(np.asarray(hidden, np.float32))
     return Forward(Batch([Segment(*each) for each in segments], **batch), packed)
+
+
+def assert_refused(caller, *requests, why: str) -> None:
+    """All but the last are accepted."""
+    with caller.peers.connect([B])[0] as peer:
+        for request in requests[:-1]:
+            peer.ask(request)
+            caller.peers.replies([peer])
+        peer.ask(requests[-1])
+        with pytest.raises(PeerError, match=why):
+            caller.peers.replies([peer])
 
 
 @pytest.mark.parametrize(
@@ -71,36 +82,23 @@ def forward(*segments, hidden=None, **batch) -> Forward:
 )
 def test_a_bad_request_ends_its_own_connection_only(device, expected, requests, why) -> None:
     caller, there = routed([device(A), device(B)])
-    with caller.peers.connect([B])[0] as peer:
-        for request in requests[:-1]:
-            peer.ask(request)
-            caller.peers.replies([peer])
-        peer.ask(requests[-1])
-        with pytest.raises(PeerError, match=why):
-            caller.peers.replies([peer])
+    assert_refused(caller, *requests, why=why)
     drain(there)
     assert there.answer() == expected
-
-
-def assert_refused(caller, request, why: str) -> None:
-    with caller.peers.connect([B])[0] as peer:
-        peer.ask(request)
-        with pytest.raises(PeerError, match=why):
-            caller.peers.replies([peer])
 
 
 def test_blocks_that_are_no_stage_of_this_device_are_refused(device, expected) -> None:
     caller, there = routed([device(A), device(B)])
     for blocks in BAD_STAGES.values():
         for request in Lead(blocks, ()), Enquiry(blocks, ()), GroupPlan(1, 1, RANKS, blocks):
-            assert_refused(caller, request, "an invalid stage")
+            assert_refused(caller, request, why="an invalid stage")
     assert there.answer() == expected
 
 
 @pytest.mark.parametrize("kind", [Lead, Enquiry])
 def test_a_device_that_lacks_a_lot_of_its_block_refuses_at_once(device, kind) -> None:
     caller, _there = routed([device(A, lots=[]), device(B, lots=LOTS[1:])])
-    assert_refused(caller, kind(WHOLE, ()), "not loaded")
+    assert_refused(caller, kind(WHOLE, ()), why="not loaded")
 
 
 @pytest.mark.parametrize("kind", [Lead, Enquiry])
@@ -108,7 +106,7 @@ def test_a_device_that_lacks_a_lot_of_its_block_refuses_at_once(device, kind) ->
 def test_a_device_whose_lots_have_other_bits_refuses(device, kind, held, wanted) -> None:
     caller, there = routed([device(A, lots=[]), device(B, lots=[])])
     there.model.hold_everything(held)
-    assert_refused(caller, kind(WHOLE, wanted), "not loaded")
+    assert_refused(caller, kind(WHOLE, wanted), why="not loaded")
     with caller.peers.connect([B])[0] as peer:
         peer.ask(kind(WHOLE, held))
         assert len(caller.peers.replies([peer])) == 1

@@ -30,6 +30,7 @@ from lab.engines.span_devices import (
     routed,
     table,
 )
+from lab.sizes import sized
 from lab.waiting import until
 from tests.harness.seeds import seeds
 
@@ -90,7 +91,7 @@ def test_a_remote_stage_gets_its_next_batch_before_it_has_answered(device, monke
     assert (asked.answer(prompt=prompt), asked.failed) == (expected, [])
 
 
-@pytest.mark.parametrize("turns", [0, 1, 2, 3, 8, 19])
+@pytest.mark.parametrize("turns", sized([0, 1, 3, 8], [0, 1, 2, 3, 8, 19]))
 def test_a_device_that_goes_takes_nothing_of_the_answer_along(three, device, turns) -> None:
     prompt = random_tokens(Random(turns), 300)
     request = three[0].submit(prompt=prompt)
@@ -228,11 +229,8 @@ def test_a_slow_stage_is_waited_for_however_long_it_computes(device, expected, m
 
     monkeypatch.setattr(Rank, "forward", slow)
     devices[0].finish()
-    assert (request.listener.tokens, devices[0].failed, request.stalls.durations_s) == (
-        expected,
-        [],
-        [],
-    )
+    assert request.listener.tokens == expected
+    assert (devices[0].failed, request.stalls.durations_s) == ([], [])
     assert devices[0].pongs[B] > 12, "more than two deadlines have passed"
 
 

@@ -12,6 +12,7 @@ from coeld.engine.parallel.mesh import Mesh
 from coeld.engine.parallel.waits import SLEEP, WAITS, PassTime, TrialSchedule, WaitTuner
 from coeld.ui.bench_swarm import describe_wait
 from lab.engines.span_devices import HIGH, LOTS, LOW, A, B, C, D, gathered
+from lab.sizes import sized
 
 ROUND = [*range(len(WAITS))]
 
@@ -31,7 +32,7 @@ def decode(tuner: WaitTuner, passes: int, total_ms, busy_ms, rng: Random) -> Non
             tuner.record(1, trial, PassTime(int(total_ms[way] * noise), int(busy_ms[way] * noise)))
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sized(2, 5)))
 @pytest.mark.parametrize(
     ("total_ms", "busy_ms", "best"),
     [

@@ -4,7 +4,6 @@ from random import Random
 
 import pytest
 
-from coeld.engine.core.request import Request
 from coeld.engine.model.kv_cache import page_format
 from coeld.errors import Overloaded
 from lab.engines.span_devices import A, B, D, drain, gathered, random_tokens
@@ -12,21 +11,6 @@ from tests.harness.kv_pages import use_os_page
 from tests.harness.tiny_stores import store_fixture
 
 PROMPT, PAGES = random_tokens(Random(0), 420), 7
-
-
-class Outcome:
-    error: Exception | None = None
-
-    def token(self, _token: int) -> bool:
-        return False
-
-    def done(self, _request: Request, _reason: str) -> None:
-        pass
-
-    def failed(self, _request: Request, error: Exception) -> None:
-        self.error = error
-
-
 tiny_store = store_fixture("wide")
 
 
@@ -69,14 +53,14 @@ def test_shards_that_a_standby_has_computed_give_way_when_their_owner_is_back(tw
 
 @pytest.mark.parametrize("two", [4096, 16_384], indirect=True)
 def test_a_context_that_no_longer_fits_ends_with_its_cause_and_a_shorter_one_goes_on(two, device):
-    long = Request("long", PROMPT[:300], 50, Outcome())
-    two[0].scheduler.submit(long)
+    long, errors = two[0].submit(50, PROMPT[:300]), []
+    long.listener.failed = lambda _request, error: errors.append(error)
     two[0].scheduler.patience_s = 0.2
     short = two[0].until(two[0].submit(40), 5)
     two[0].until(long, 1)
     computed = long.stats.computed_tokens
     gathered(two[:1])[0].finish()
-    assert isinstance(long.listener.error, Overloaded)
-    assert "A device has left, and the others have no memory for 30" in str(long.listener.error)
+    assert [*map(type, errors)] == [Overloaded]
+    assert "A device has left, and the others have no memory for 30" in str(errors[0])
     assert long.stats.computed_tokens == computed, "it does not prefill in vain"
     assert short.listener.tokens == device(D).answer(40)

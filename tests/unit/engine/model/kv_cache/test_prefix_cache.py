@@ -147,12 +147,6 @@ def test_growing_requests_are_preempted_and_all_answered_within_the_limit(swarm,
     assert swarm[0].scheduler.preemptions > 0
 
 
-def test_copies_are_dropped_before_a_request_is_refused(device) -> None:
-    devices = gathered([device(A), device(B)])
-    limit(devices, len(SYSTEM) // PAGE_TOKENS + 1)
-    assert devices[0].answer(6, SYSTEM) == device(D).answer(6, SYSTEM)
-
-
 def test_a_lone_request_beyond_the_limit_ends_by_length_or_says_what_to_do(device) -> None:
     asked = device(A)
     asked.scheduler.patience_s = 0

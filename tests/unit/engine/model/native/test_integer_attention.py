@@ -64,13 +64,10 @@ def test_the_balance_removes_key_outliers(where: str, channels: list[int]) -> No
 @each_mixer
 def test_chunks_and_kernels_change_no_bit(mixer) -> None:
     whole = in_chunks(layer_of(mixer), X)
-    try:
-        for name in KERNELS:
-            native.use(name)
-            found = in_chunks(layer_of(mixer), X, (1, 2, 63, 65, 254, 257, 258, 321, 329))
-            assert np.array_equal(found, whole), name
-    finally:
-        native.use(None)
+    for name in KERNELS:
+        native.use(name)
+        found = in_chunks(layer_of(mixer), X, (1, 2, 63, 65, 254, 257, 258, 321, 329))
+        assert np.array_equal(found, whole), name
 
 
 @pytest.mark.parametrize("left", [0xFF, 0x80, 0x7F])

@@ -49,10 +49,6 @@ def test_the_most_similar_tokens_borrow_and_the_others_keep_their_bits(
             cosine, lender = max((unit[row] @ unit[at], at) for at in earlier)
             borrowed = cosine**2 * outputs[lender] + (1 - cosine**2) * outputs[earlier].mean(0)
             np.testing.assert_allclose(found[row], x[row] + borrowed, atol=1e-5)
-    usual = native.in_use()
-    try:
-        for threads, name in enumerate(KERNELS, 2):
-            native.use(name), native.set_threads(threads)
-            assert np.array_equal(run(), found), name
-    finally:
-        native.use(usual), native.set_threads(1)
+    for threads, name in enumerate(KERNELS, 2):
+        native.use(name), native.set_threads(threads)
+        assert np.array_equal(run(), found), name

@@ -15,15 +15,10 @@ from coeld.engine.model.quantizer import quantize
 from coeld.engine.model.weights import Weights
 from coeld.engine.worker.timing import SHAPE
 from coeld.store.shape import Activation, expert_matrices
+from lab.sizes import sized
 from tests.harness.kernels import KERNELS
 
 FORMS = [*product((8, 4, 3, 2), (16, 32, 64, 128)), (32, 0)]
-
-
-@pytest.fixture(autouse=True)
-def best():
-    yield
-    native.use(None)
 
 
 def made(rng, name: str, n: int, k: int, bits: int, block: int) -> tuple[dict, np.ndarray]:
@@ -135,17 +130,11 @@ def test_cached_values_are_the_nearest_numbers_of_16_bits() -> None:
     )
     values = np.concatenate([values, ties, ties * np.float32(1 + 2**-11), ties * -1.00001])
     x = values.astype(np.float32)
-    cached, y = attended(x)
+    y, pages = attend(np.eye(48, 16, -32, np.float32), x, 16)  # its values are the rows themselves
+    keys_and_values = pages[:, 64:].view(np.float16).reshape(-1, 2, PAGE_TOKENS, 16)
+    cached = keys_and_values[:, 1].reshape(-1, 16)[: len(x)]
     assert np.array_equal(cached, np.clip(x, -65504, 65504).astype(np.float16))
     assert np.isfinite(y).all()
-
-
-def attended(x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the cache and output of one head whose values are the rows (n, 16) themselves."""
-    y, pages = attend(np.eye(48, 16, -32, np.float32), x, 16)
-    return pages[:, 64:].view(np.float16).reshape(-1, 2, PAGE_TOKENS, 16)[:, 1].reshape(-1, 16)[
-        : len(x)
-    ], y
 
 
 def attend(qkv, x, bits: int, chunks=(), window: int = 0, sinks=None):
@@ -173,8 +162,9 @@ def attend(qkv, x, bits: int, chunks=(), window: int = 0, sinks=None):
     return np.concatenate(outputs) - x, pages
 
 
-@pytest.mark.parametrize("seed", range(18))
+@pytest.mark.parametrize("seed", sized((0, 1, 2, 3, 4, 11), range(18)))
 def test_tiled_attention_is_plain_attention_however_it_is_chunked(seed: int) -> None:
+    """The usual seeds draw every size, and every width with and without sinks."""
     rng, bits = np.random.default_rng(seed), (32, 16, 8)[seed % 3]
     dim, heads, window = (
         int(rng.choice(some)) for some in ((16, 80, 128), (1, 3, 8), (0, 0, 5, 300))

@@ -74,12 +74,9 @@ def test_a_smaller_cache_skips_about_the_same_pages(bits: int) -> None:
 def test_chunks_and_kernels_change_no_bit(bits: int) -> None:
     layer, x = AttentionLayers(MIXER, HIDDEN, TOKENS, bits), inputs(0)
     expected = run(layer, x, 100)
-    try:
-        for name in KERNELS:
-            native.use(name)
-            assert np.array_equal(run(layer, x, 100, (300, 640, 768, 1030)), expected), name
-    finally:
-        native.use(None)
+    for name in KERNELS:
+        native.use(name)
+        assert np.array_equal(run(layer, x, 100, (300, 640, 768, 1030)), expected), name
 
 
 def test_other_sequences_in_the_batch_change_no_bit() -> None:

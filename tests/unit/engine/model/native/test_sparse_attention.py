@@ -11,10 +11,13 @@ from coeld.engine.model.batch import ImageSpan
 from coeld.store.qwen4 import INDEX_BLOCK, Indexer
 from coeld.store.shape import Attention
 from lab.models.attention_layers import AttentionLayers, Chunk, Pages
+from lab.sizes import sized
 from tests.harness.kernels import KERNELS, in_chunks
 
 HIDDEN, TOKENS = 64, 700
 WIDTHS = 32, 16, 8
+SEEDS = sized((0, 1, 2, 4, 5, 6, 9), range(12))
+"""The usual ones draw every size, and every width with and without images."""
 IMAGES = ImageSpan(7, 5, 9, False, 2, 1), ImageSpan(330, 11, 6, False, 2, 1)
 
 
@@ -114,7 +117,7 @@ def assert_as_reference(layer: AttentionLayers, x, images=()) -> None:
     assert errors[clear].max() < error_max
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_sparse_attention_equals_the_reference(seed: int) -> None:
     assert_as_reference(*drawn(seed, WIDTHS[seed % 3]), IMAGES if seed % 2 else ())
 
@@ -140,18 +143,15 @@ def test_it_has_the_bits_of_dense_attention_until_a_block_exceeds_the_budget(bit
     assert same.tolist() == [token < 512 + INDEX_BLOCK - 1 for token in range(TOKENS)]
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_chunks_and_kernels_change_no_bit(seed: int) -> None:
     layer, x = drawn(seed, WIDTHS[seed % 3])
     whole, budget = in_chunks(layer, x, images=IMAGES), layer.mixer.indexer.budget
     anywhere = np.random.default_rng(seed).integers(1, TOKENS, 9).tolist()
     cuts = sorted({*anywhere, *range(budget, budget + 9), *range(TOKENS - 9, TOKENS)})
-    try:
-        for name in KERNELS:
-            native.use(name)
-            assert np.array_equal(in_chunks(layer, x, cuts, IMAGES), whole), f"{name} {seed=}"
-    finally:
-        native.use(None)
+    for name in KERNELS:
+        native.use(name)
+        assert np.array_equal(in_chunks(layer, x, cuts, IMAGES), whole), f"{name} {seed=}"
 
 
 @pytest.mark.parametrize("bits", WIDTHS)

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from coeld.engine.model.ngrams.hashing import row_ids
 from coeld.store.ngram_table import NgramTable
+from lab.sizes import sized
 
 EOS, IMAGE, TURN_END, VOCAB = 248_044, 248_056, 248_046, 248_320
 ABOVE = 19, 79, 103, 121, 139, 141, 169, 189, 223, 229, 247, 253, 261, 271, 303, 339
@@ -53,7 +54,7 @@ def test_the_rows_are_those_of_transformers() -> None:
     ]
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(sized(3, 12)))
 def test_any_chunk_of_a_sequence_has_the_rows_of_the_oracle(seed: int) -> None:
     rng, size = Random(seed), 2 + seed % 3
     multipliers = tuple(rng.randrange(1, (1 << 63) // VOCAB) for _ in range(size))

@@ -19,6 +19,7 @@ from coeld.engine.parallel.transport.sockets import link_of
 from coeld.errors import FrameError, PeerError, PeerGone, PeerSlow
 from lab.engines.layouts import Span
 from lab.engines.span_devices import CHAIN, HIGH, LOTS, LOW, A, B, C, random_tokens, routed
+from lab.waiting import WAIT_S
 from tests.harness.peer_ends import (
     CALLER,
     HIDDEN,
@@ -46,9 +47,9 @@ def answering(pieces):
             contextlib.suppress(OSError, PeerError),
         ):
             connection.message_bytes_max = 1 << 20
-            connection.receive(5, 5)
-            connection.send(frames.pack_text(FrameKind.HELLO, {"node": SERVER}), 5)
-            connection.receive(5, 5) if pieces else None
+            connection.receive(WAIT_S, WAIT_S)
+            connection.send(frames.pack_text(FrameKind.HELLO, {"node": SERVER}), WAIT_S)
+            connection.receive(WAIT_S, WAIT_S) if pieces else None
             for piece in pieces:
                 connection.sock.sendall(piece)
             done.wait()
