@@ -15,7 +15,7 @@ from coeld.agent.weights import exchange
 from coeld.agent.weights.exchange import fetch, fetch_manifest
 from coeld.agent.weights.rate import Rate
 from coeld.errors import FetchFailed
-from coeld.store.manifest import Manifest, parse_manifest
+from coeld.store.manifest import parse_manifest
 from coeld.store.store import Store
 from lab.waiting import WAIT_S, until_async
 from tests.harness.weight_sync import complete, holding, right
@@ -55,10 +55,22 @@ def empty(tmp_path) -> Store:
     return Store(tmp_path / "empty")
 
 
+def fetched_bytes(store: Store, refs, source: Store) -> int:
+    """Fetch from one good holder, and return how much it has sent."""
+
+    async def main() -> int:
+        async with holding(source) as (holder, server):
+            await fetch(store, refs, [holder], NO_LIMIT)
+            return server.rate.taken_bytes
+
+    return asyncio.run(main())
+
+
 def test_a_whole_model_comes_from_two_holders(tiny_store, tiny, empty) -> None:
     async def main() -> list[int]:
         async with holding(tiny_store) as (a, first), holding(tiny_store) as (b, second):
             manifest = await fetch_manifest(tiny.hash, [a, b], "", parse_manifest)
+            assert json.loads(manifest.to_json()) == json.loads(tiny.to_json())
             await fetch(empty, manifest.blobs(), [a, b], NO_LIMIT)
             empty.save(manifest)
             return [first.rate.taken_bytes, second.rate.taken_bytes]
@@ -71,20 +83,10 @@ def test_a_whole_model_comes_from_two_holders(tiny_store, tiny, empty) -> None:
 
 
 def test_only_what_is_wanted_and_missing_is_fetched(tiny_store, tiny, empty) -> None:
-    async def main() -> int:
-        async with holding(tiny_store) as (holder, server):
-            await fetch(empty, tiny.experts[0], [holder], NO_LIMIT)
-            before = server.rate.taken_bytes
-            await fetch(empty, tiny.experts[0], [holder], NO_LIMIT)
-            assert server.rate.taken_bytes == before
-            return before
-
-    assert asyncio.run(main()) == sum(ref.bytes for ref in set_of(tiny.experts[0]))
+    sizes = {ref.sha256: ref.bytes for ref in tiny.experts[0]}
+    assert fetched_bytes(empty, tiny.experts[0], tiny_store) == sum(sizes.values())
+    assert fetched_bytes(empty, tiny.experts[0], tiny_store) == 0
     assert not empty.has(tiny.experts[1][0])
-
-
-def set_of(refs):
-    return {ref.sha256: ref for ref in refs}.values()
 
 
 def test_a_connection_that_breaks_in_the_middle_is_continued_elsewhere(
@@ -177,12 +179,7 @@ def test_wrong_beginnings_of_many_blobs_are_not_held_against_who_continues_them(
     with empty.lock():
         for ref in tiny.blobs():
             (empty.partial / f"{ref.sha256}.part").write_bytes(bytes(ref.bytes // 2))
-
-    async def main() -> None:
-        async with holding(tiny_store) as (good, _server):
-            await fetch(empty, tiny.blobs(), [good], NO_LIMIT)
-
-    asyncio.run(main())
+    fetched_bytes(empty, tiny.blobs(), tiny_store)
     empty.verify(tiny.blobs())
 
 
@@ -247,21 +244,12 @@ def test_strangers_who_say_nothing_do_not_keep_others_out(tiny_store, tiny, monk
 
 
 def test_nobody_to_ask_is_an_error_and_what_came_is_kept(tiny_store, tiny, empty) -> None:
-    async def main() -> None:
-        with pytest.raises(FetchFailed, match="no device is known"):
-            await fetch(empty, tiny.blobs(), [], NO_LIMIT)
-
-    asyncio.run(main())
+    with pytest.raises(FetchFailed, match="no device is known"):
+        asyncio.run(fetch(empty, tiny.blobs(), [], NO_LIMIT))
     ref = tiny.experts[0][0]
     whole = tiny_store.blob_path(ref).read_bytes()
     (empty.partial / f"{ref.sha256}.part").write_bytes(whole[:100])
-
-    async def again() -> int:
-        async with holding(tiny_store) as (holder, server):
-            await fetch(empty, [ref], [holder], NO_LIMIT)
-            return server.rate.taken_bytes
-
-    assert asyncio.run(again()) == len(whole) - 100
+    assert fetched_bytes(empty, [ref], tiny_store) == len(whole) - 100
 
 
 @pytest.mark.parametrize("left", [b"", b"\x01" * 50, None], ids=["nothing", "wrong", "too long"])
@@ -320,14 +308,6 @@ def test_a_rate_is_kept_by_all_transfers_together() -> None:
             await rate.take(size // 5)
 
     assert asyncio.run(main()) >= 0.19 - 0.05  # the last piece may leave at once
-
-
-def test_json_of_the_manifest_is_what_the_store_has(tiny_store, tiny) -> None:
-    async def main() -> Manifest:
-        async with holding(tiny_store) as (holder, _server):
-            return await fetch_manifest(tiny.hash, [holder], "", parse_manifest)
-
-    assert json.loads(asyncio.run(main()).to_json()) == json.loads(tiny.to_json())
 
 
 def test_connections_are_reused_also_after_a_404(

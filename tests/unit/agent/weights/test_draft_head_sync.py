@@ -15,10 +15,18 @@ from lab.models.tiny_hybrids import write_hybrid
 from tests.harness.weight_sync import Device, holding
 
 
+@pytest.fixture(scope="module")
+def source(tmp_path_factory) -> Store:
+    place = tmp_path_factory.mktemp("hybrid")
+    folder = write_hybrid(place / "m", "qwen3_5_moe")
+    assert main(["model", "add", str(folder), "--store", str(place / "source")]) == 0
+    return Store(place / "source")
+
+
 @pytest.mark.parametrize("where", ["here", "on another device"])
-def test_a_device_finds_the_head_and_fetches_its_own_part_first(tmp_path, monkeypatch, where):
-    source, folder = Store(tmp_path / "source"), write_hybrid(tmp_path / "m", "qwen3_5_moe")
-    assert main(["model", "add", str(folder), "--store", str(source.root)]) == 0
+def test_a_device_finds_the_head_and_fetches_its_own_part_first(
+    source, tmp_path, monkeypatch, where
+):
     whole, device = source.manifest("m"), Device(tmp_path / "store", "m", copies=True)
     bare, head = replace(whole, draft_head=None), whole.draft_head
     device.store.create()

@@ -12,7 +12,8 @@ from coeld.swarm.update.table_parts import TableCopies
 from coeld.wire.records import TableHolding
 from lab.models.importing import linked
 from tests.harness.ngram_tables import tiny_qwen4
-from tests.harness.weight_sync import Device, holding, with_trunk
+from tests.harness.supplied_devices import fetch_until, supplied
+from tests.harness.weight_sync import Device, with_trunk
 
 
 @pytest.fixture(scope="module")
@@ -30,18 +31,6 @@ def reported(device: Device) -> TableHolding:
     return reports[-1] if reports else TableHolding(1, 0, b"", False)
 
 
-def run(device: Device, model, *steps) -> None:
-    """Runs until each step in turn returns true."""
-
-    async def main() -> None:
-        async with holding(model[0]) as (holder, _server):
-            device.holders = [(model[1].release, holder)]
-            for step in steps:
-                await device.until(step)
-
-    asyncio.run(main())
-
-
 def test_a_large_disk_takes_the_table_and_a_deleted_part_again(tmp_path, model) -> None:
     store, manifest = model
     device, parts = Device(tmp_path, "qwen4", copies=True), manifest.ngram_table.parts
@@ -50,8 +39,7 @@ def test_a_large_disk_takes_the_table_and_a_deleted_part_again(tmp_path, model) 
     device.swarm = Wanted((), (), {}, table=TableCopies("me", {"importer": everything}))
 
     async def main() -> None:
-        async with holding(store) as (holder, _server):
-            device.holders = [(manifest.release, holder)]
+        async with supplied(device, store, manifest):
             await device.until(lambda: all(map(device.store.has, manifest.blobs())))
             device.store.delete([parts[2].sha256])
             device.events.clear()
@@ -70,7 +58,7 @@ def test_a_small_disk_takes_only_parts_with_one_copy_until_it_is_full(tmp_path, 
     everything, rare = (1 << len(parts)) - 1, 0b111110
     disks = {"importer": everything, "other": everything - rare}
     device.swarm = Wanted((), (), {}, table=TableCopies("me", disks))
-    run(device, model, lambda: reported(device).full)
+    fetch_until(device, store, manifest, lambda: reported(device).full)
     held = from_bytes(reported(device).held)
     assert (held.bit_count(), held & ~rare, device.store.used_bytes()) == (3, 0, limit)
 
@@ -82,7 +70,7 @@ def test_a_store_above_its_budget_deletes_parts_that_others_have(tmp_path, model
     device = Device(own.root, "qwen4", copies=True, disk_bytes=limit)
     copies = TableCopies("me", dict.fromkeys(("me", "b", "c"), (1 << len(parts)) - 1))
     device.open, device.swarm = manifest.demand(), Wanted((), (), {}, table=copies)
-    run(device, model, lambda: own.used_bytes() <= limit)
+    fetch_until(device, store, manifest, lambda: own.used_bytes() <= limit)
     deleted = [at for at, ref in enumerate(parts) if not own.has(ref)]
     assert deleted == copies.deletable(deleted, 2) != []
     assert all(map(own.has, manifest.expert_blobs()))

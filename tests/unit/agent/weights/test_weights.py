@@ -17,19 +17,27 @@ from coeld.store.store import Store
 from coeld.swarm.events import LoadFailed
 from coeld.swarm.update.disk import Wanted
 from coeld.wire.ipc import commands, events
+from lab.models.importing import linked
 from lab.waiting import WAIT_S, until_async
+from tests.harness.supplied_devices import fetch_until, supplied
 from tests.harness.weight_sync import LOTS, Device, complete, holding, with_trunk
+
+
+@pytest.fixture
+def with_model(tmp_path, tiny_store, tiny):
+    """Returns a function that makes a device which has opened the model, and has no experts."""
+
+    def make(**options) -> Device:
+        device = Device(tmp_path, **options)
+        with_trunk(device, tiny_store, tiny)
+        return device
+
+    return make
 
 
 def test_a_device_without_a_model_takes_the_swarms(tmp_path, tiny_store, tiny) -> None:
     device = Device(tmp_path)
-
-    async def main() -> None:
-        async with holding(tiny_store) as (holder, _server):
-            device.holders = [(tiny.release, holder)]
-            await device.until(lambda: device.store.names() == ["tiny"])
-
-    asyncio.run(main())
+    fetch_until(device, tiny_store, tiny, lambda: device.store.names() == ["tiny"])
     assert device.store.manifest("tiny").hash == tiny.hash
     assert all(device.store.has(ref) for ref in tiny.trunk_blobs() + tiny.text_blobs())
     assert not device.store.has(tiny.experts[0][0])
@@ -51,8 +59,7 @@ def test_no_manifest_is_parsed_or_saved_in_the_loop(tmp_path, tiny_store, tiny, 
     async def main() -> None:
         client.engine_started(("", 0))
         client.assign("tiny")
-        async with holding(tiny_store) as (holder, _server), asyncio.timeout(WAIT_S):
-            device.holders = [(tiny.release, holder)]
+        async with supplied(device, tiny_store, tiny), asyncio.timeout(WAIT_S):
             await run_until(opens(1), device.weights.run(lambda: None, client.open_if_there))
         client.handle(events.SlotOpened(0, "tiny", tiny.hash, 64))
         assert client.model == tiny.demand()
@@ -69,8 +76,7 @@ def test_a_device_that_is_to_serve_another_model_takes_none(tmp_path, tiny_store
     device = Device(tmp_path, wanted="another")
 
     async def main() -> None:
-        async with holding(tiny_store) as (holder, server):
-            device.holders = [(tiny.release, holder)]
+        async with supplied(device, tiny_store, tiny) as server:
             await device.until(lambda: "is tiny" in device.weights.open_error)
             assert server.rate.taken_bytes == 0
 
@@ -78,13 +84,13 @@ def test_a_device_that_is_to_serve_another_model_takes_none(tmp_path, tiny_store
     assert device.store.names() == []
 
 
-def test_lots_that_were_won_are_fetched_before_they_are_loaded(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path)
-    with_trunk(device, tiny_store, tiny)
+def test_lots_that_were_won_are_fetched_before_they_are_loaded(
+    with_model, tiny_store, tiny
+) -> None:
+    device = with_model()
 
     async def main() -> None:
-        async with holding(tiny_store) as (holder, _server):
-            device.holders = [(tiny.release, holder)]
+        async with supplied(device, tiny_store, tiny):
             device.weights.load(tiny.demand(), LOTS)
             assert device.loaded == []
             await device.until(lambda: device.loaded)
@@ -99,11 +105,10 @@ def test_lots_that_were_won_are_fetched_before_they_are_loaded(tmp_path, tiny_st
 
 @pytest.mark.parametrize("completes", [True, False])
 def test_a_long_download_loads_the_lots_that_have_arrived(
-    tmp_path, tiny_store, tiny, monkeypatch, completes
+    with_model, tiny_store, tiny, monkeypatch, completes
 ) -> None:
     monkeypatch.setattr(sync, "PARTIAL_LOAD_S", 0.01)
-    device = Device(tmp_path)
-    with_trunk(device, tiny_store, tiny)
+    device = with_model()
     fetch_blob = exchange._FetchQueue._fetch_blob
 
     async def main() -> None:
@@ -118,8 +123,7 @@ def test_a_long_download_loads_the_lots_that_have_arrived(
             await fetch_blob(queue, ref, connection)
 
         monkeypatch.setattr(exchange._FetchQueue, "_fetch_blob", second_waits_for_a_load)
-        async with holding(tiny_store) as (holder, _server):
-            device.holders = [(tiny.release, holder)]
+        async with supplied(device, tiny_store, tiny):
             device.weights.load(tiny.demand(), LOTS[::-1])
             await device.until(lambda: device.loaded[1:] or device.events)
 
@@ -128,41 +132,36 @@ def test_a_long_download_loads_the_lots_that_have_arrived(
     assert [event.lots for event in device.events] == ([] if completes else [LOTS[1:]])
 
 
-def test_what_a_model_cannot_be_opened_without_is_fetched_again(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path)
-    with_trunk(device, tiny_store, tiny)
+def test_what_a_model_cannot_be_opened_without_is_fetched_again(
+    with_model, tiny_store, tiny
+) -> None:
+    device = with_model()
     device.open = None  # for the engine found a damaged blob, and removed it
     device.store.delete([tiny.trunk[1].sha256])
-
-    async def main() -> None:
-        async with holding(tiny_store) as (holder, _server):
-            device.holders = [(tiny.release, holder)]
-            await device.until(lambda: device.store.has(tiny.trunk[1]))
-
-    asyncio.run(main())
+    fetch_until(device, tiny_store, tiny, lambda: device.store.has(tiny.trunk[1]))
     device.store.verify(tiny.trunk_blobs())
 
 
-def test_a_copy_that_was_damaged_and_removed_follows_again(
-    tmp_path, tiny_store, tiny, monkeypatch
+def test_with_room_to_spare_everything_follows_and_so_does_a_removed_copy(
+    with_model, tiny_store, tiny, monkeypatch
 ) -> None:
     monkeypatch.setattr(sync, "COLLECT_S", 0.02)
-    device, lost = Device(tmp_path, copies=True), tiny.experts[1][5]
-    with_trunk(device, tiny_store, tiny)
+    device, lost = with_model(copies=True), tiny.experts[1][5]
 
     async def main() -> None:
-        async with holding(tiny_store) as (holder, _server):
-            device.holders = [(tiny.release, holder)]
+        async with supplied(device, tiny_store, tiny) as server:
             await device.until(lambda: all(map(device.store.has, tiny.blobs())))
+            assert device.weights.status().fetched_bytes == server.rate.taken_bytes
+            assert complete(device.store, tiny)
+            assert device.missing_blobs() == 0
             device.store.delete([lost.sha256])
             await device.until(lambda: device.store.has(lost))
 
     asyncio.run(main())
 
 
-def test_lots_that_nobody_has_have_failed(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path)
-    with_trunk(device, tiny_store, tiny)
+def test_lots_that_nobody_has_have_failed(with_model, tiny) -> None:
+    device = with_model()
 
     async def main() -> None:
         device.weights.load(tiny.demand(), LOTS)
@@ -181,36 +180,14 @@ def test_lots_that_nobody_has_have_failed(tmp_path, tiny_store, tiny) -> None:
     assert isinstance(for_gone_model, LoadFailed)
 
 
-def test_orders_of_an_engine_that_has_gone_are_forgotten(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path)
-    with_trunk(device, tiny_store, tiny)
+def test_orders_of_an_engine_that_has_gone_are_forgotten(with_model, tiny_store, tiny) -> None:
+    device = with_model()
     device.weights.load(tiny.demand(), LOTS)
     device.weights.forget()
-
-    async def main() -> None:
-        async with holding(tiny_store) as (holder, _server):
-            device.holders = [(tiny.release, holder)]
-            device.weights.load(tiny.demand(), LOTS[1:])
-            await device.until(lambda: device.loaded)
-
-    asyncio.run(main())
+    device.weights.load(tiny.demand(), LOTS[1:])
+    fetch_until(device, tiny_store, tiny, lambda: device.loaded)
     assert device.loaded == [LOTS[1:]]
     assert device.events == []
-
-
-def test_with_room_to_spare_everything_follows(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path, copies=True)
-    with_trunk(device, tiny_store, tiny)
-
-    async def main() -> None:
-        async with holding(tiny_store) as (holder, server):
-            device.holders = [(tiny.release, holder)]
-            await device.until(lambda: all(device.store.has(ref) for ref in tiny.blobs()))
-            assert device.weights.status().fetched_bytes == server.rate.taken_bytes
-
-    asyncio.run(main())
-    assert complete(device.store, tiny)
-    assert device.missing_blobs() == 0
 
 
 def expert_bytes(model) -> int:
@@ -243,19 +220,17 @@ def test_a_store_beyond_its_budget_lets_copies_go_and_keeps_what_is_needed(
 
 
 def test_a_full_store_deletes_spare_copies_for_its_share_or_fails_the_load(
-    tmp_path, tiny_store, tiny
+    with_model, tiny_store, tiny
 ) -> None:
     needed = sum(ref.bytes for ref in tiny.trunk_blobs() + tiny.text_blobs())
     layer = sum(ref.bytes for ref in tiny.experts[0])
-    device = Device(tmp_path, disk_bytes=needed + layer + 1000)
-    with_trunk(device, tiny_store, tiny)
+    device = with_model(disk_bytes=needed + layer + 1000)
     lots = tiny.demand().lots()
     first, second = tuple(lots[:8]), tuple(lots[8:16])
     device.swarm = Wanted(frozenset(second), (), dict.fromkeys(first, 1))
 
     async def main() -> None:
-        async with holding(tiny_store) as (holder, _server):
-            device.holders = [(tiny.release, holder)]
+        async with supplied(device, tiny_store, tiny):
             for order in (first, second):
                 device.weights.load(tiny.demand(), order)
                 await device.until(lambda order=order: order in device.loaded)
@@ -272,11 +247,10 @@ def test_a_full_store_deletes_spare_copies_for_its_share_or_fails_the_load(
 
 
 def test_the_loop_runs_during_a_scan_and_an_order_given_then_waits_for_no_timer(
-    tmp_path, tiny_store, tiny, monkeypatch
+    with_model, tiny_store, tiny, monkeypatch
 ) -> None:
     monkeypatch.setattr(sync, "POLL_S", 1e9)
-    device = Device(tmp_path, disk_bytes=1 << 40)
-    with_trunk(device, tiny_store, tiny)
+    device = with_model(disk_bytes=1 << 40)
     used_bytes, scanners = device.store.used_bytes, set()
 
     async def main() -> None:
@@ -289,8 +263,7 @@ def test_the_loop_runs_during_a_scan_and_an_order_given_then_waits_for_no_timer(
             return used_bytes()
 
         monkeypatch.setattr(device.store, "used_bytes", scan)
-        async with holding(tiny_store) as (holder, _server):
-            device.holders = [(tiny.release, holder)]
+        async with supplied(device, tiny_store, tiny):
             await device.until(lambda: device.loaded)
 
     asyncio.run(main())
@@ -299,12 +272,11 @@ def test_the_loop_runs_during_a_scan_and_an_order_given_then_waits_for_no_timer(
 
 
 def test_the_loop_runs_during_a_deletion_and_does_not_load_what_is_being_deleted(
-    tmp_path, tiny_store, tiny, monkeypatch
+    with_model, tiny_store, tiny, monkeypatch
 ) -> None:
     needed = sum(ref.bytes for ref in tiny.trunk_blobs() + tiny.text_blobs())
     copy = tiny.experts[0][0]
-    device = Device(tmp_path, disk_bytes=needed + copy.bytes)
-    with_trunk(device, tiny_store, tiny)
+    device = with_model(disk_bytes=needed + copy.bytes)
     with device.store.lock():
         device.store.put(tiny_store.blob_path(copy).read_bytes())
     device.swarm = Wanted(frozenset(), (), dict.fromkeys(LOTS, 1))
@@ -324,8 +296,7 @@ def test_the_loop_runs_during_a_deletion_and_does_not_load_what_is_being_deleted
             delete(names)
 
         monkeypatch.setattr(device.store, "delete", slow_delete)
-        async with holding(tiny_store) as (holder, _server):
-            device.holders = [(tiny.release, holder)]
+        async with supplied(device, tiny_store, tiny):
             device.weights.load(tiny.demand(), LOTS[1:])
             await device.until(lambda: device.loaded[1:])
 
@@ -335,29 +306,23 @@ def test_the_loop_runs_during_a_deletion_and_does_not_load_what_is_being_deleted
 
 
 def test_what_only_one_other_device_serves_is_copied_first_and_the_budget_is_kept(
-    tmp_path, tiny_store, tiny
+    with_model, tiny_store, tiny
 ) -> None:
     needed = sum(ref.bytes for ref in tiny.trunk_blobs() + tiny.text_blobs())
     layer = sum(ref.bytes for ref in tiny.experts[0])
-    device = Device(tmp_path, copies=True, disk_bytes=needed + layer + 1000)
-    with_trunk(device, tiny_store, tiny)
+    device = with_model(copies=True, disk_bytes=needed + layer + 1000)
     lots = tiny.demand().lots()
     device.swarm = Wanted(frozenset(), (), {lot: 1 if lot.layer == 1 else 2 for lot in lots})
-
-    async def main() -> None:
-        async with holding(tiny_store) as (holder, _server):
-            device.holders = [(tiny.release, holder)]
-            await device.until(lambda: all(device.store.has(ref) for ref in tiny.experts[1]))
-
-    asyncio.run(main())
+    fetch_until(
+        device, tiny_store, tiny, lambda: all(device.store.has(ref) for ref in tiny.experts[1])
+    )
     here = [lot for lot in lots if device.store.has(tiny.experts[lot.layer][lot.expert])]
     assert {lot.layer for lot in here} == {1}
     assert device.weights.budget.deleted_bytes == 0
 
 
-def test_a_load_order_preempts_the_background_copy(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path, copies=True)
-    with_trunk(device, tiny_store, tiny)
+def test_a_load_order_preempts_the_background_copy(with_model, tiny_store, tiny) -> None:
+    device = with_model(copies=True)
     lots, present = tuple(tiny.demand().lots()[:5]), []
     device.weights._load = lambda *_: present.extend(filter(device.store.has, tiny.expert_blobs()))
 
@@ -368,23 +333,20 @@ def test_a_load_order_preempts_the_background_copy(tmp_path, tiny_store, tiny) -
             await super().take(count)
 
     async def main() -> None:
-        async with holding(tiny_store) as (holder, server):
+        async with supplied(device, tiny_store, tiny) as server:
             server.rate = OrderAtFirstByte(0)
-            device.holders = [(tiny.release, holder)]
             await device.until(lambda: all(map(device.store.has, tiny.blobs())))
 
     asyncio.run(main())
     assert len(lots) <= len(present) <= len(lots) + exchange.STREAMS
 
 
-def test_a_small_store_is_not_filled_with_undeletable_copies(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path, copies=True, disk_bytes=sum(r.bytes for r in tiny.blobs()) - 1)
-    with_trunk(device, tiny_store, tiny)
+def test_a_small_store_is_not_filled_with_undeletable_copies(with_model, tiny_store, tiny) -> None:
+    device = with_model(copies=True, disk_bytes=sum(r.bytes for r in tiny.blobs()) - 1)
     device.swarm = Wanted(frozenset(), (), dict.fromkeys(LOTS, 2))
 
     async def main() -> None:
-        async with holding(tiny_store) as (holder, _server):
-            device.holders = [(tiny.release, holder)]
+        async with supplied(device, tiny_store, tiny):
             while await device.weights._copy(tiny.demand()):
                 pass
 
@@ -392,15 +354,13 @@ def test_a_small_store_is_not_filled_with_undeletable_copies(tmp_path, tiny_stor
     assert sum(map(device.store.has, tiny.expert_blobs())) == len(LOTS)
 
 
-def test_no_copy_is_fetched_while_a_holder_lacks_its_share(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path, copies=True)
-    with_trunk(device, tiny_store, tiny)
+def test_no_copy_is_fetched_while_a_holder_lacks_its_share(with_model, tiny_store, tiny) -> None:
+    device = with_model(copies=True)
     lots = tiny.demand().lots()
     device.swarm = Wanted({*lots[:3]}, {*lots[3:6]}, {}, settled=False)
 
     async def main() -> None:
-        async with holding(tiny_store) as (holder, _server):
-            device.holders = [(tiny.release, holder)]
+        async with supplied(device, tiny_store, tiny):
             while await device.weights._copy(tiny.demand()):
                 pass
 
@@ -408,14 +368,12 @@ def test_no_copy_is_fetched_while_a_holder_lacks_its_share(tmp_path, tiny_store,
     assert [lot for lot in lots if device.store.has(tiny.experts[lot[0]][lot[1]])] == [*lots[:3]]
 
 
-def test_claimed_lots_are_prefetched_before_any_copy(tmp_path, tiny_store, tiny) -> None:
-    device = Device(tmp_path, copies=True)
-    with_trunk(device, tiny_store, tiny)
+def test_claimed_lots_are_prefetched_before_any_copy(with_model, tiny_store, tiny) -> None:
+    device = with_model(copies=True)
     device.swarm = Wanted(frozenset(LOTS), (), {Lot(1, 0): 1})
 
     async def main() -> None:
-        async with holding(tiny_store) as (holder, _server):
-            device.holders = [(tiny.release, holder)]
+        async with supplied(device, tiny_store, tiny):
             await device.weights._copy(tiny.demand())
 
     asyncio.run(main())
@@ -434,3 +392,21 @@ def test_a_transfer_outside_the_budget_keeps_the_reserve_too(tmp_path, tiny_stor
 
     asyncio.run(main())
     assert store.used_bytes() == 0
+
+
+def test_a_new_share_brings_back_the_trunk_that_its_load_reads(tmp_path, tiny_store, tiny) -> None:
+    """A model that was removed from one device stays open there while the swarm serves it."""
+    device = Device(linked(tiny_store, tmp_path / "store").root)
+    device.open = tiny.demand()
+
+    async def main() -> None:
+        async with supplied(device, tiny_store, tiny):
+            device.weights.load(device.open, LOTS[:1])
+            await device.until(lambda: device.loaded)
+            device.store.remove("tiny")
+            device.weights.load(device.open, LOTS[1:])
+            await device.until(lambda: device.loaded[1:])
+
+    asyncio.run(main())
+    assert all(map(device.store.has, tiny.trunk_blobs()))
+    assert (device.events, device.store.names()) == ([], [])
