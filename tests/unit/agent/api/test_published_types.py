@@ -19,6 +19,7 @@ from pydantic import TypeAdapter
 
 from coeld.errors import BadRequest, EngineGone
 from coeld.wire.requests import Admitted, Arguments, CallBegun, Done, Logprob, Reasoning, TextDelta
+from lab.sizes import sized
 from tests.harness.api_answers import COUNTS
 from tests.harness.protocols import BODIES, EXCHANGES, exchange_of, random_conversation
 
@@ -118,7 +119,7 @@ def effect(protocol: str, fields: list[str]) -> tuple[Any, tuple[str, ...]]:
 @pytest.mark.parametrize("protocol", EXCHANGES)
 def test_each_published_field_has_an_effect_or_is_refused_or_reported(protocol: str) -> None:
     assert effect(protocol, [])[1] == ()
-    for seed in range(20):
+    for seed in range(sized(6, 20)):
         others = accepted_fields(protocol, Random(seed))
         before, _ = effect(protocol, others)
         for field in sorted({*fields_of(protocol)} - {*others}):

@@ -1,19 +1,13 @@
 """A default acts as the same option in the request would, and the request's own value wins."""
 
-import json
-from functools import partial
 from itertools import permutations
 
 import pytest
 
 from coeld.agent.api.alias_defaults import with_defaults
-from coeld.agent.api.anthropic.answer import Messages
-from coeld.agent.api.ollama.chat import OllamaChat
-from coeld.agent.api.openai.answer import Completions
-from coeld.agent.api.openai.responses import Conversations, Responses
 from coeld.errors import BadRequest
 from coeld.wire.defaults import NO_DEFAULTS, PARAMETERS
-from tests.harness.protocols import exchange_of
+from tests.harness.protocols import BODIES, exchange_of
 
 QUESTION = {"role": "user", "content": "Why?"}
 VALUES = {
@@ -40,9 +34,9 @@ OLLAMAS = [name for name in PARAMETERS if name != "continue_final_message"]
 
 def parsed(*earlier, defaults=NO_DEFAULTS, truncate=None, think=None, **options):
     ours = {name: options.pop(name, None) for name in ("kl_budget", "schema_descriptions")}
-    body = {"model": "m", "messages": [*earlier, QUESTION], "options": options}
+    body = {"messages": [*earlier, QUESTION], "options": options}
     body |= {"truncate": truncate, "think": think, "x_coeld": ours}
-    return next(with_defaults(OllamaChat(json.dumps(body).encode()).parsed, defaults))
+    return next(with_defaults(exchange_of("ollama", body).parsed, defaults))
 
 
 @pytest.mark.parametrize("name", OLLAMAS)
@@ -74,34 +68,33 @@ def test_example_messages_follow_the_one_system_prompt():
     assert parsed(own, defaults=defaults) == parsed(own, *examples)
 
 
-CHAT, RESPONSES = partial(Completions, "chat"), partial(Responses, Conversations())
 ALL = {name: values[0] for name, values in VALUES.items()}
 ALL |= {"system": "A dog.", "messages": [QUESTION], "think": True}
 
 
 def asked(protocol, fields, **defaults):
-    body = json.dumps({"model": "m", "messages": [QUESTION], "input": "Why?", **fields}).encode()
-    return next(with_defaults(protocol(body).parsed, NO_DEFAULTS.updated(defaults)))
+    body = {"messages": [QUESTION], "input": "Why?", **fields}
+    return next(with_defaults(exchange_of(protocol, body).parsed, NO_DEFAULTS.updated(defaults)))
 
 
 @pytest.mark.parametrize(
     ("protocol", "fields", "name"),
     [
-        *((OllamaChat, {"options": {"num_predict": n}}, "num_predict") for n in (0, -1, -2)),
-        *((OllamaChat, {"options": {name: -1}}, name) for name in ("num_ctx", "seed", "top_k")),
-        (OllamaChat, {"options": {"num_ctx": 0}}, "num_ctx"),
-        (OllamaChat, {"options": {"stop": []}}, "stop"),
-        (CHAT, {"max_tokens": -1}, "num_predict"),
-        (CHAT, {"seed": -1}, "seed"),
-        (CHAT, {"stop": []}, "stop"),
-        (CHAT, {"reasoning_effort": "none"}, "think"),
-        (CHAT, {"chat_template_kwargs": {"enable_thinking": False}}, "think"),
-        (RESPONSES, {"max_output_tokens": -1}, "num_predict"),
-        (RESPONSES, {"instructions": ""}, "system"),
-        (RESPONSES, {"reasoning": {"effort": "low"}}, "think"),
-        (Messages, {"stop_sequences": []}, "stop"),
-        (Messages, {"system": ""}, "system"),
-        (Messages, {"thinking": {"type": "disabled"}}, "think"),
+        *(("ollama", {"options": {"num_predict": n}}, "num_predict") for n in (0, -1, -2)),
+        *(("ollama", {"options": {name: -1}}, name) for name in ("num_ctx", "seed", "top_k")),
+        ("ollama", {"options": {"num_ctx": 0}}, "num_ctx"),
+        ("ollama", {"options": {"stop": []}}, "stop"),
+        ("chat", {"max_tokens": -1}, "num_predict"),
+        ("chat", {"seed": -1}, "seed"),
+        ("chat", {"stop": []}, "stop"),
+        ("chat", {"reasoning_effort": "none"}, "think"),
+        ("chat", {"chat_template_kwargs": {"enable_thinking": False}}, "think"),
+        ("responses", {"max_output_tokens": -1}, "num_predict"),
+        ("responses", {"instructions": ""}, "system"),
+        ("responses", {"reasoning": {"effort": "low"}}, "think"),
+        ("anthropic", {"stop_sequences": []}, "stop"),
+        ("anthropic", {"system": ""}, "system"),
+        ("anthropic", {"thinking": {"type": "disabled"}}, "think"),
     ],
 )
 def test_off_lifts_a_default_and_null_does_not(protocol, fields, name):
@@ -110,13 +103,13 @@ def test_off_lifts_a_default_and_null_does_not(protocol, fields, name):
     assert asked(protocol, nulls, **default) != asked(protocol, nulls)
 
 
-@pytest.mark.parametrize("protocol", [CHAT, RESPONSES, Messages, OllamaChat])
+@pytest.mark.parametrize("protocol", BODIES)
 def test_a_request_can_lift_all_defaults(protocol):
     assert asked(protocol, {"x_coeld": {"alias_defaults": False}}, **ALL) == asked(protocol, {})
 
 
 def test_think_is_read_as_the_command_line_spells_it():
-    efforts = [asked(CHAT, {}, think=text).effort for text in ("false", "True", "low")]
+    efforts = [asked("chat", {}, think=text).effort for text in ("false", "True", "low")]
     assert efforts == ["none", "medium", "low"]
     with pytest.raises(BadRequest, match="one of false, true"):
         NO_DEFAULTS.updated({"think": "never"})

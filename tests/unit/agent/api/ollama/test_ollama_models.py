@@ -14,6 +14,18 @@ from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Installed, Release
 
 
+def show(models: SimpleNamespace, marks=()) -> httpx.Response:
+    """`marks`: what the gate has added to the request's scope."""
+    app = Starlette(routes=Discovery(models, NamesInUse(models)).routes)
+    transport = httpx.ASGITransport(lambda scope, *rest: app(scope | dict(marks), *rest))
+
+    async def post() -> httpx.Response:
+        async with httpx.AsyncClient(transport=transport) as client:
+            return await client.post("http://localhost/api/show", json={"model": "tiny"})
+
+    return asyncio.run(post()).raise_for_status()
+
+
 @pytest.mark.parametrize(
     ("able", "more"),
     [({}, []), ({"can_think": True}, ["thinking"]), ({"can_insert": True}, ["insert"])],
@@ -28,13 +40,7 @@ def test_capabilities_are_those_of_the_model(able: dict[str, bool], more: list[s
         context_tokens=lambda _: 2048,
         defaults=lambda *_: Defaults(),
     )
-    transport = httpx.ASGITransport(Starlette(routes=Discovery(models, NamesInUse(models)).routes))
-
-    async def show() -> httpx.Response:
-        async with httpx.AsyncClient(transport=transport) as client:
-            return await client.post("http://localhost/api/show", json={"model": "tiny"})
-
-    shown = asyncio.run(show()).json()
+    shown = show(models).json()
     assert shown["capabilities"] == ["completion", "tools", *more]
     assert "tools" in shown["template"].lower(), "litellm's test for function calling"
     assert (".Suffix" in shown["template"]) == ("insert" in more), "Continue's for completion"
@@ -49,11 +55,4 @@ def test_a_client_without_a_key_does_not_see_the_system_prompt() -> None:
         context_tokens=lambda _: 2048,
         defaults=lambda *_: Defaults(system="private", stop=("private",)),
     )
-    app = Starlette(routes=Discovery(models, NamesInUse(models)).routes)
-    transport = httpx.ASGITransport(lambda scope, *rest: app(scope | {ANONYMOUS: True}, *rest))
-
-    async def show() -> httpx.Response:
-        async with httpx.AsyncClient(transport=transport) as client:
-            return await client.post("http://localhost/api/show", json={"model": "tiny"})
-
-    assert "private" not in asyncio.run(show()).raise_for_status().text
+    assert "private" not in show(models, {ANONYMOUS: True}).text

@@ -185,22 +185,36 @@ def test_a_bad_chat_body_is_refused_by_the_name_of_the_field(
     assert failure(caught.value).status_code == 400
 
 
-UNSUPPORTED: dict[str, list[tuple[str, Any, list[Any]]]] = {
-    "chat": [
-        ("modalities", ["text", "audio"], [None, ["text"]]),
-        ("echo", True, [None, False]),
-        ("suffix", "!", [None, ""]),
-        ("add_generation_prompt", False, [None, True]),
+def tool(name: str) -> dict:
+    return {"type": "function", "function": {"name": name}}
+
+
+@pytest.mark.parametrize(
+    ("fields", "sentence"),
+    [
+        ({"tools": [tool("f")] * 4097}, "tools: at most 4096 entries are allowed"),
+        ({"tools": [tool("f" * 129)]}, "name: must have 1 to 128 characters"),
+        ({"stop": ["a"] * 1025}, "stop: at most 1024 entries are allowed"),
+        ({"stop": "a" * 1025}, "stop: at most 1024 characters are allowed"),
+        ({"n": 129}, "n: must be at most 128"),
+        ({"n": 0}, "n: must be at least 1"),
+        ({"logprobs": True, "top_logprobs": 21}, "top_logprobs: must be at most 20"),
     ],
-    "text": [
-        ("best_of", 2, [None, 1]),
-    ],
-}
+)
+def test_the_refusal_names_the_limit(fields: dict, sentence: str) -> None:
+    with pytest.raises(BadRequest, match=sentence):
+        parse("chat", chat(**fields))
 
 
 @pytest.mark.parametrize(
     ("kind", "name", "wanted", "neutral"),
-    [(kind, *row) for kind, rows in UNSUPPORTED.items() for row in rows],
+    [
+        ("chat", "modalities", ["text", "audio"], [None, ["text"]]),
+        ("chat", "echo", True, [None, False]),
+        ("chat", "suffix", "!", [None, ""]),
+        ("chat", "add_generation_prompt", False, [None, True]),
+        ("text", "best_of", 2, [None, 1]),
+    ],
 )
 def test_what_would_change_the_answer_and_is_not_supported_is_refused(
     kind: Kind, name: str, wanted: Any, neutral: list[Any]

@@ -40,6 +40,10 @@ def events(exchange: Responses, *said: AnswerEvent) -> list[dict[str, Any]]:
     return found
 
 
+def answered(known: Conversations, ident: str, **fields: Any) -> dict[str, Any]:
+    return events(begun(known, ident, **fields), Admitted(1), TextDelta("x"), DONE)[-1]["response"]
+
+
 def test_a_text_with_instructions_is_asked() -> None:
     body = {"input": "Hello", "instructions": "Be brief.", "max_output_tokens": 5, "temperature": 0}
     (ask,) = begun(**body, store=False, truncation="disabled").parsed.asks
@@ -126,15 +130,9 @@ def test_a_conversation_goes_on_from_a_response_that_is_known() -> None:
 
 def test_a_response_that_is_not_to_be_stored_is_not() -> None:
     known = Conversations()
-    exchange = begun(known, input="secret", store=False)
-    for said in (Admitted(1), TextDelta("x"), DONE):
-        exchange.take(said)
+    answered(known, "1", input="secret", store=False)
     with pytest.raises(BadRequest):
         known.before("resp_1")
-
-
-def answered(known: Conversations, ident: str, **fields: Any) -> dict[str, Any]:
-    return events(begun(known, ident, **fields), Admitted(1), TextDelta("x"), DONE)[-1]["response"]
 
 
 def test_the_oldest_conversations_are_forgotten() -> None:

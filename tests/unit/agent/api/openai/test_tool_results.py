@@ -1,33 +1,26 @@
 """Tool results reach the model in the order of their calls, whatever the protocol."""
 
-import json
 from collections.abc import Callable, Sequence
 from itertools import permutations
 from random import Random
-from typing import Any
 
 import pytest
 
-from coeld.agent.api.anthropic import request as anthropic
-from coeld.agent.api.ollama import chat as ollama
 from coeld.agent.api.openai import request as openai
-from coeld.agent.api.openai.responses import Conversations, Responses
 from coeld.agent.api.openai.tool_results import NO_RESULT, in_call_order
 from coeld.wire.requests import Call, Message
+from lab.sizes import sized
+from tests.harness.protocols import exchange_of
 
 ROOMS = ("cellar", "attic", "garage")
 QUESTION = {"role": "user", "content": "How warm is it?"}
-
-
-def encoded(**fields: Any) -> bytes:
-    return json.dumps({"model": "tiny", **fields}).encode()
 
 
 def by_chat(order: Sequence[str]) -> openai.ParsedBody:
     calls = [{"id": room, "function": {"name": "read"}} for room in ROOMS]
     results = [{"role": "tool", "tool_call_id": room, "content": room} for room in order]
     turn = {"role": "assistant", "tool_calls": calls}
-    return openai.parse("chat", encoded(messages=[QUESTION, turn, *results]))
+    return exchange_of("chat", {"messages": [QUESTION, turn, *results]}).parsed
 
 
 def by_responses(order: Sequence[str]) -> openai.ParsedBody:
@@ -35,14 +28,14 @@ def by_responses(order: Sequence[str]) -> openai.ParsedBody:
         {"type": "function_call", "call_id": r, "name": "read", "arguments": ""} for r in ROOMS
     ]
     results = [{"type": "function_call_output", "call_id": r, "output": r} for r in order]
-    return Responses(Conversations(), encoded(input=[QUESTION, *calls, *results])).parsed
+    return exchange_of("responses", {"input": [QUESTION, *calls, *results]}).parsed
 
 
 def by_anthropic(order: Sequence[str]) -> openai.ParsedBody:
     calls = [{"type": "tool_use", "id": room, "name": "read", "input": {}} for room in ROOMS]
     results = [{"type": "tool_result", "tool_use_id": room, "content": room} for room in order]
     turns = [{"role": "assistant", "content": calls}, {"role": "user", "content": results}]
-    return anthropic.parse(encoded(messages=[QUESTION, *turns]))
+    return exchange_of("anthropic", {"messages": [QUESTION, *turns]}).parsed
 
 
 def by_ollama_ids(order: Sequence[str]) -> openai.ParsedBody:
@@ -51,13 +44,13 @@ def by_ollama_ids(order: Sequence[str]) -> openai.ParsedBody:
         {"role": "tool", "tool_call_id": r, "tool_name": "read", "content": r} for r in order
     ]
     turn = {"role": "assistant", "tool_calls": calls}
-    return ollama.OllamaChat(encoded(messages=[QUESTION, turn, *results])).parsed
+    return exchange_of("ollama", {"messages": [QUESTION, turn, *results]}).parsed
 
 
 def by_ollama_names(order: Sequence[str]) -> openai.ParsedBody:
     turn = {"role": "assistant", "tool_calls": [{"function": {"name": room}} for room in ROOMS]}
     results = [{"role": "tool", "tool_name": room, "content": room} for room in order]
-    return ollama.OllamaChat(encoded(messages=[QUESTION, turn, *results])).parsed
+    return exchange_of("ollama", {"messages": [QUESTION, turn, *results]}).parsed
 
 
 @pytest.mark.parametrize(
@@ -125,7 +118,7 @@ def test_many_results_without_a_call_are_not_compared_with_every_call() -> None:
     assert len(compared) <= len(idents)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(5, 20)))
 def test_shuffled_results_with_ids_names_or_neither_find_their_calls(seed: int) -> None:
     rng, sent, expected = Random(seed), [], []
     for _ in range(3):  # each round uses the same ids again

@@ -1,32 +1,22 @@
 """In every protocol, a field that would change the answer is honoured or refused."""
 
-import json
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from coeld.agent.api.anthropic import request as anthropic
-from coeld.agent.api.ollama import chat as ollama
-from coeld.agent.api.openai import request as openai
-from coeld.agent.api.openai.responses import Conversations, Responses
 from coeld.errors import BadRequest
 from coeld.wire.requests import GenerationRequest
+from tests.harness.protocols import BODIES, exchange_of
 
 BODY = {"model": "m", "messages": [{"role": "user", "content": "x"}], "input": "x", "prompt": ""}
-PROTOCOLS: dict[str, Callable[[bytes], openai.ParsedBody]] = {
-    "chat": lambda body: openai.parse("chat", body),
-    "responses": lambda body: Responses(Conversations(), body).parsed,
-    "anthropic": anthropic.parse,
-    "ollama": lambda body: ollama.OllamaChat(body).parsed,
-}
 
 
-@pytest.fixture(params=PROTOCOLS)
+@pytest.fixture(params=BODIES)
 def ask(request: pytest.FixtureRequest) -> Callable[..., GenerationRequest]:
     def parse(**fields: Any) -> GenerationRequest:
         body = BODY | ({"options": fields} if request.param == "ollama" else fields)
-        return PROTOCOLS[request.param](json.dumps(body).encode()).asks[0]
+        return exchange_of(request.param, body).parsed.asks[0]
 
     return parse
 

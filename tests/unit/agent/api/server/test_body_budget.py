@@ -21,14 +21,15 @@ from coeld.agent.api.openai.answer import Completions
 from coeld.agent.api.server import body_budget
 from coeld.agent.api.server.body_budget import Budget
 from coeld.errors import CoeldError, Overloaded
-from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Installed, Release
 from coeld.wire.requests import Admitted, AnswerEvent
+from lab.sizes import sized
 from lab.waiting import until_async
+from tests.harness.api_answers import Models
 from tests.harness.api_server import served
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(4, 20)))
 def test_random_requests_all_get_their_turn_within_the_budget(seed: int) -> None:
     rng, budget, held = Random(seed), Budget(100), {}
     growing = seed % 2
@@ -79,17 +80,11 @@ def test_what_a_failed_request_leaves_is_freed_with_its_reservation() -> None:
     assert left() is None
 
 
-class Models:
+class Endless(Models):
     """Admits every request, and answers until its client leaves."""
 
     async def find_chat(self, _: str) -> Installed:
         return Installed("tiny", Release(1, "5e" * 32), can_see=True)
-
-    def defaults(self, *_: Any) -> Defaults:
-        return Defaults()
-
-    def choice(self, _: str) -> None:
-        return None
 
     async def generate(self, *_: Any) -> AsyncIterator[AnswerEvent]:
         yield Admitted(1)
@@ -103,7 +98,7 @@ Post = Callable[[Any], Any]
 async def serving(monkeypatch: pytest.MonkeyPatch, budget: Budget) -> AsyncIterator[Post]:
     """Yields a function that sends a body to a real server, and returns the open response."""
     monkeypatch.setattr(body_budget, "budget", lambda: budget)
-    route = Answering(Models(), Models()).at("/", partial(Completions, "chat"))
+    route = Answering(Endless(), Endless()).at("/", partial(Completions, "chat"))
     app = Starlette(routes=[route], exception_handlers={CoeldError: lambda _, exc: failure(exc)})
     async with served(app) as (host, port), httpx.AsyncClient(timeout=None, verify=False) as client:
         url = f"http://{host}:{port}/"

@@ -8,7 +8,14 @@ import pytest
 from starlette.responses import JSONResponse
 
 from coeld.agent.api.server import gate
-from coeld.agent.api.server.gate import ANONYMOUS, BY_OWNER, RESTRICTED, TENANT, Gate
+from coeld.agent.api.server.gate import (
+    ANONYMOUS,
+    BY_OWNER,
+    RESTRICTED,
+    TENANT,
+    Gate,
+    origin_pattern,
+)
 from coeld.agent.api.server.keys import KeyRight, Keys, tenant_of
 from coeld.agent.shared_state.replica import Replica
 
@@ -118,3 +125,19 @@ def test_once_there_are_keys_a_program_may_list_the_models_without_one(app) -> N
 def test_of_two_keys_the_one_with_more_rights_counts(app) -> None:
     bearer, manager = f"Bearer {app.add_key()}", app.add_key(KeyRight.MANAGE_MODELS)
     assert RESTRICTED not in app.ask(REMOTE, authorization=bearer, x_api_key=manager).json()
+
+
+@pytest.mark.parametrize(
+    ("entry", "admitted", "refused"),
+    [
+        ("chrome-extension://*", "chrome-extension://abcdef", "https://chrome-extension"),
+        ("https://*.example.com", "https://a.b.example.com", "https://a.example.com.test"),
+        ("http://192.168.*", "http://192.168.1.7:3000", "http://192.168.example.com"),
+        ("*://nas:*", "https://nas:8443", "https://mynas:8443"),
+        ("https://Chat.example/", "https://chat.example", "https://chat-example"),
+    ],
+)
+def test_an_entry_of_api_origins_matches_no_similar_name(entry, admitted, refused):
+    assert origin_pattern(entry).fullmatch(admitted)
+    assert not origin_pattern(entry).fullmatch(refused)
+    assert origin_pattern("*").fullmatch(refused)

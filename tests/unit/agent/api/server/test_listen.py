@@ -50,7 +50,7 @@ def test_a_path_that_is_too_long_is_explained_with_a_shorter_one(tmp_path: Path)
         open_unix(tmp_path / ("x" * 100) / "s")
 
 
-def test_the_longest_path_that_fits_works(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_the_longest_path_that_fits_works(tmp_path: Path) -> None:
     name = "y" * (107 - len(os.fsencode(tmp_path)) - 1)
     open_unix(tmp_path / name).close()
 
