@@ -49,7 +49,7 @@ def test_a_wrong_code_costs_one_try_however_many_addresses_there_are(monkeypatch
 
 def test_a_name_stands_for_all_its_addresses_except_this_devices_own(monkeypatch) -> None:
     hosts = "127.0.0.2", "127.0.0.3"
-    resolve = socket.getaddrinfo
+    resolve, asked, all_asked = socket.getaddrinfo, set(), asyncio.Event()
 
     def getaddrinfo(host: str, *arguments: int, **options: int) -> list:
         if host == "unknown.test":
@@ -60,6 +60,10 @@ def test_a_name_stands_for_all_its_addresses_except_this_devices_own(monkeypatch
     async def ask(address: Address) -> Address:
         if address[1] == 3:
             await asyncio.Event().wait()  # a dead address delays nobody
+        asked.add(address[0])
+        if asked == {*hosts}:
+            all_asked.set()
+        await all_asked.wait()  # the first answer starts the grace period, and resolving takes time
         return address
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
