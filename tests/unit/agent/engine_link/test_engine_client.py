@@ -4,7 +4,7 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -34,21 +34,10 @@ class Linked:
 
     def __init__(self, store: Store, command: tuple[str, ...] = FAKE, **options: Any) -> None:
         self.events: list[Event] = []
-        self.changed = asyncio.Event()
         settings = replace(OPTIONS, store_dir=str(store.root), **options)
-        self.engine = EngineClient(settings, self.emit, command)
+        self.engine = EngineClient(settings, self.events.append, command)
         self.link = self.engine.slots[0]
         self.link.assign("tiny")
-
-    def emit(self, event: Event) -> None:
-        self.events.append(event)
-        self.changed.set()
-
-    async def until(self, wanted: Callable[[], object]) -> None:
-        async with asyncio.timeout(60):
-            while not wanted():
-                self.changed.clear()
-                await self.changed.wait()
 
     @property
     def opened(self) -> list[int]:
@@ -71,7 +60,7 @@ async def started(
     made = Linked(store, command, **options)
     async with asyncio.TaskGroup() as group:
         running = group.create_task(made.engine.run())
-        await made.until(lambda: made.opened == [1])
+        await until_async(lambda: made.opened == [1])
         yield made
         running.cancel()
 
@@ -98,7 +87,7 @@ def test_a_real_engine_that_hangs_in_an_answer_is_replaced(tiny_store, monkeypat
         async with started(tiny_store, ENGINE_COMMAND, **options) as swarm:
             link = swarm.link
             link.load(link.model.lots(), LotForm.RESIDENT)
-            await swarm.until(lambda: any(isinstance(e, LotsLoaded) for e in swarm.events))
+            await until_async(lambda: any(isinstance(e, LotsLoaded) for e in swarm.events))
             hung = swarm.engine.pid
 
             async def stop_it() -> None:
@@ -109,7 +98,7 @@ def test_a_real_engine_that_hangs_in_an_answer_is_replaced(tiny_store, monkeypat
             with pytest.raises(EngineGone):
                 await stop_it()
             monkeypatch.undo()
-            await swarm.until(lambda: swarm.opened == [1, 1])
+            await until_async(lambda: swarm.opened == [1, 1])
             assert EngineStopped(RelapseCause.HUNG) in swarm.events
             assert swarm.engine.pid != hung
             assert swarm.engine.restarts == 1

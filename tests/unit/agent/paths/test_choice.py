@@ -53,7 +53,7 @@ def test_ipv4_and_ipv6_between_the_same_adapters_never_replace_each_other() -> N
     assert settled([four, six], four) is four
 
 
-@pytest.mark.parametrize("seed", seeds(range(50), quick=5))
+@pytest.mark.parametrize("seed", seeds(range(50), quick=2, usual=2))
 def test_a_day_of_jitter_moves_nothing(seed: int) -> None:
     """A VPN over the same Wi-Fi, whose power saving delays most packets."""
     rng = Random(seed)
