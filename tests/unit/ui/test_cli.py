@@ -36,6 +36,18 @@ def modules_after(code: str) -> set[str]:
     return set(done.stdout.split())
 
 
+def coeld(*words: str, **options: Any) -> subprocess.CompletedProcess[bytes]:
+    command = [sys.executable, "-m", "coeld", *words]
+    options.setdefault("stdout", subprocess.PIPE)
+    return subprocess.run(command, stderr=subprocess.PIPE, timeout=60, check=False, **options)
+
+
+def printed(table: Any, width: int) -> str:
+    out = io.StringIO()
+    Console(file=out, width=width).print(table)
+    return out.getvalue()
+
+
 def test_the_agent_imports_nothing_heavy() -> None:
     assert not modules_after("import coeld.agent.process") & set(HEAVY)
 
@@ -95,17 +107,15 @@ def test_doctor_has_the_model_installed_where_the_daemon_looks_for_it(
 def test_a_reader_that_goes_away_is_no_error() -> None:
     read, write = os.pipe()
     os.close(read)
-    command = [sys.executable, "-m", "coeld", "config"]
-    done = subprocess.run(command, stdout=write, stderr=subprocess.PIPE, timeout=60, check=False)
+    done = coeld("config", stdout=write)
     os.close(write)
     assert (done.returncode, done.stderr) == (0, b"")
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="Linux has it")
 def test_output_that_cannot_be_written_is_one_line_and_status_1() -> None:
-    command = [sys.executable, "-m", "coeld", "config"]
     with Path("/dev/full").open("wb") as full:
-        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, timeout=60, check=False)
+        done = coeld("config", stdout=full)
     assert (done.returncode, done.stderr.count(b"\n")) == (1, 1)
     assert done.stderr.startswith(b"coeld: writing failed: No space left on device.")
 
@@ -144,15 +154,8 @@ def test_what_the_terminal_cannot_show_is_escaped() -> None:
 
 
 def test_bytes_that_are_no_text_are_refused_in_words() -> None:
-    command = [sys.executable, "-m", "coeld", "ask", "-", "--socket", "/nowhere"]
-    done = subprocess.run(
-        command,
-        env=os.environ | {"PYTHONIOENCODING": "utf-8"},
-        input=b"\xff\xfa",
-        capture_output=True,
-        timeout=60,
-        check=False,
-    )
+    utf8 = os.environ | {"PYTHONIOENCODING": "utf-8"}
+    done = coeld("ask", "-", "--socket", "/nowhere", env=utf8, input=b"\xff\xfa")
     assert (done.returncode, b"is not UTF-8" in done.stderr) == (1, True)
 
 
@@ -207,7 +210,7 @@ def test_status_says_how_many_tokens_are_protected() -> None:
     )
 
 
-def test_the_headline_says_how_many_experts_are_requantized() -> None:
+def test_the_headline_says_what_is_requantized_missing_or_not_loaded() -> None:
     routes = {"covered": 240, "total": 240, "epoch": 9, "missing_bytes": 0, "narrow": 0}
     node = {"model": SLICED, "routes": routes, "members": []}
     status = {"node": node, "engine": {"trouble": "", "load_trouble": ""}}
@@ -215,12 +218,8 @@ def test_the_headline_says_how_many_experts_are_requantized() -> None:
     assert headline(typed(status)) == "m: 30 layers of 4 experts, 100 % loaded"
     routes["narrow"] = 24
     assert "10 % of the model runs in 4 bits" in headline(typed(status))
-
-
-def test_what_could_not_be_loaded_is_said_beside_what_is_missing() -> None:
-    routes = {"covered": 239, "total": 240, "epoch": 9, "missing_bytes": 7, "narrow": 0}
-    node = {"model": SLICED, "routes": routes, "members": []}
-    status = {"node": node, "engine": {"trouble": "", "load_trouble": "blob 7 is damaged."}}
+    routes |= {"covered": 239, "missing_bytes": 7, "narrow": 0}
+    status["engine"]["load_trouble"] = "blob 7 is damaged."
     status["weights"] = {"fetching": "8 experts: 1 of 3 MB from pi-1"}
     assert headline(typed(status)).splitlines()[1:] == [
         "fetching 8 experts: 1 of 3 MB from pi-1",
@@ -231,23 +230,22 @@ def test_what_could_not_be_loaded_is_said_beside_what_is_missing() -> None:
 
 @pytest.mark.parametrize("width", [80, 200])
 def test_the_table_of_devices_fits_the_terminal(width: int) -> None:
-    out = io.StringIO()
-    Console(file=out, width=width).print(devices(typed(swarm_status(3))))
-    lines = out.getvalue().splitlines()
+    shown = printed(devices(typed(swarm_status(3))), width)
+    lines = shown.splitlines()
     assert max(map(len, lines)) <= width
     (line,) = [line for line in lines if "raspberry-0 *" in line]  # names are not folded
     assert "99 of 1,104 MB  16.8 GB/s  100 %  0, 2, 4" in line
-    assert "62 % of 29" in out.getvalue()
+    assert "62 % of 29" in shown
     if width == 200:
         assert len(lines) <= 9
 
 
 def test_the_table_of_devices_has_the_states_of_the_overview_and_crops_nothing() -> None:
-    status, out = swarm_status(2), io.StringIO()
+    status = swarm_status(2)
     status["node"]["members"][1] |= {"untested": True, "relapses": 2, "name": "x" * 60}
-    Console(file=out, width=80).print(devices(typed(status)))
-    assert all(text in out.getvalue() for text in ("active", "failing", "62 %"))
-    assert out.getvalue().count("x") == 60
+    shown = printed(devices(typed(status)), 80)
+    assert all(text in shown for text in ("active", "failing", "62 %"))
+    assert shown.count("x") == 60
 
 
 def test_only_those_are_named_who_are_asked() -> None:
@@ -306,9 +304,8 @@ def test_a_command_of_ollama_leads_to_ours(ollamas: str, ours: str, capsys) -> N
 def test_devices_with_one_name_are_told_apart_by_their_keys() -> None:
     status = swarm_status(2)
     status["node"]["members"][1]["name"] = "raspberry-0"
-    out = io.StringIO()
-    Console(file=out, width=200).print(devices(typed(status)))
-    assert f"raspberry-0 {1:016x}" in out.getvalue()
+    shown = printed(devices(typed(status)), 200)
+    assert f"raspberry-0 {1:016x}" in shown
 
 
 def test_owned_experts_are_shown_as_ranges() -> None:
@@ -382,10 +379,9 @@ def test_links_show_what_was_measured_and_what_was_not() -> None:
     peers = {f"{1:016x}": {"calls": 900, "rtt_us_p50": 800}}
     status["bus"] = {"topology": "embedded", "links": bus}
     status["engine"] = {"stats": {"peers": peers}, "links": [measured, far]}
-    out = io.StringIO()
-    Console(file=out, width=200).print(links(typed(status)))
+    shown = printed(links(typed(status)), 200)
     near, unknown, other = (
-        next(line for line in out.getvalue().splitlines() if name in line)
+        next(line for line in shown.splitlines() if name in line)
         for name in ("raspberry-1", "raspberry-2", "f" * 16)
     )
     assert "0.80 ms  0.42 2.31 ms  -" in near
@@ -424,8 +420,7 @@ def test_a_missing_or_mistyped_command_gets_help(line, status, text, capsys) -> 
 
 def test_a_path_that_the_locale_cannot_express_is_explained(tmp_path: Path) -> None:
     (tmp_path / "agent.toml").write_text(f'[api]\nsocket = "{tmp_path}/Küche"', "utf-8")
-    words = [sys.executable, "-m", "coeld", "health", "--config", "agent.toml"]
     ascii_only = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0"}
-    done = subprocess.run(words, cwd=tmp_path, env=ascii_only, capture_output=True, check=False)
+    done = coeld("health", "--config", "agent.toml", cwd=tmp_path, env=ascii_only)
     assert (done.returncode, len(done.stderr.splitlines())) == (1, 1)
     assert b"LC_ALL=C.UTF-8" in done.stderr

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from coeld.errors import BadRequest, ModelError, UnknownModel
+from coeld.importing.sources.catalogue import catalogue, lookup
 from coeld.importing.sources.names import name_after
 from coeld.planning.fleet import read_fleet
 from coeld.store.shape import matrix_form
@@ -33,6 +34,8 @@ def run(*words: str) -> int:
 
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """`list` plans every model that it offers, so it offers one, unless a test restores them."""
+    monkeypatch.setattr(model_list, "catalogue", lambda: [lookup("smollm2-135m-instruct")])
     monkeypatch.setenv("COELD_STORE", str(tmp_path / "store"))
     monkeypatch.setattr(model_list, "socket_of", lambda _: tmp_path / "no.sock")
     monkeypatch.setattr(fitting, "this_machine", lambda _: read_fleet("raspberry-pi-5")[0])
@@ -42,7 +45,14 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 Captured = pytest.CaptureFixture[str]
 
 
-def test_a_file_is_added_listed_and_removed(place: Path, tiny_gguf: Path, capsys: Captured) -> None:
+def listed(capsys: Captured, key: str) -> list:
+    capsys.readouterr()
+    run("list", "--json")
+    return json.loads(capsys.readouterr().out)[key]
+
+
+def test_a_file_is_added_listed_and_removed(place, tiny_gguf, capsys, monkeypatch) -> None:
+    monkeypatch.setattr(model_list, "catalogue", catalogue)
     assert run("add", str(tiny_gguf), "--name", "mine") == 0
     said = capsys.readouterr()
     assert "mine: " in said.out
@@ -72,11 +82,6 @@ def test_without_a_name_a_file_is_called_after_itself(place: Path, tiny_gguf: Pa
     path.write_bytes(tiny_gguf.read_bytes())
     assert run("add", str(path)) == 0
     assert Store(place).names() == ["my-model--q8-"]
-
-
-def test_the_store_can_be_elsewhere(tmp_path: Path, tiny_gguf: Path) -> None:
-    assert run("add", str(tiny_gguf), "--store", str(tmp_path / "other")) == 0
-    assert Store(tmp_path / "other").names() == ["tiny"]
 
 
 @pytest.mark.parametrize("words", [("add", "nothing"), ("rm", "nothing")])
@@ -109,10 +114,15 @@ def test_a_known_model_that_is_installed_is_not_taken_for_another_width_of_it(
         run("add", "smollm2-135m-instruct", *words.split())
 
 
-@pytest.mark.parametrize("words", ["--calibrate /nowhere", "--report", "--budget 1MB"])
+@pytest.mark.parametrize(
+    "words",
+    ["--calibrate /nowhere", "--report", "--budget 1MB", "--budget 1MB --calibrate t.txt --bits 4"],
+)
 def test_what_does_not_go_together_is_refused_before_anything_is_fetched(
     place: Path, monkeypatch: pytest.MonkeyPatch, words: str
 ) -> None:
+    monkeypatch.chdir(place.parent)
+    Path("t.txt").write_text("a text")
     monkeypatch.setattr(model_command, "install_with_progress", lambda *_: pytest.fail("fetched"))
     with pytest.raises(BadRequest, match="--budget"):
         run("add", "smollm2-135m-instruct", *words.split())
@@ -130,14 +140,19 @@ def test_a_damaged_model_is_listed_and_can_be_removed(
     assert list((place / "blobs").iterdir()) == []
 
 
-def test_an_interruption_is_reported_without_a_traceback(
-    place: Path, tiny_gguf: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
-) -> None:
+def add_interrupted(*words: str) -> None:
     def interrupt(*_arguments: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(Store, "save", interrupt)
-    assert main(["model", "add", str(tiny_gguf)]) == 130
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Store, "save", interrupt)
+        assert main(["model", "add", *words]) == 130
+
+
+def test_an_interruption_is_reported_without_a_traceback(
+    place: Path, tiny_gguf: Path, capsys: Captured
+) -> None:
+    add_interrupted(str(tiny_gguf))
     assert "to continue" in capsys.readouterr().err
     assert Store(place).names() == []
 
@@ -194,15 +209,6 @@ def test_a_width_that_does_not_exist_is_answered_with_those_that_do(
     assert not place.exists()
 
 
-def add_interrupted(*words: str) -> None:
-    def interrupt(*_arguments: object) -> None:
-        raise KeyboardInterrupt
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Store, "save", interrupt)
-        assert main(["model", "add", *words]) == 130
-
-
 @pytest.mark.parametrize(
     ("name", "command"),
     [
@@ -219,8 +225,7 @@ def test_remains_are_listed_and_removed_without_touching_installed_models(
     add_interrupted(str(tiny_gguf), "--bits", "32", "--name", name, "--update")
     assert f"coeld model rm {name} --unfinished" in capsys.readouterr().err
     size = sum(path.stat().st_size for path in set(place.rglob("*")) - before if path.is_file())
-    run("list", "--json")
-    assert json.loads(capsys.readouterr().out)["unfinished"] == [{"name": name, "bytes": size}]
+    assert listed(capsys, "unfinished") == [{"name": name, "bytes": size}]
     main(command.split())
     assert set(place.rglob("*")) == before
 
@@ -229,7 +234,8 @@ def test_suggested_commands_reach_the_store_that_was_named(
     place: Path, tiny_gguf: Path, capsys: Captured
 ) -> None:
     other = place.with_name("my models")
-    run("add", str(tiny_gguf), "--store", str(other))
+    assert run("add", str(tiny_gguf), "--store", str(other)) == 0
+    assert Store(other).names() == ["tiny"]
     assert f"coeld run tiny --store '{other}'" in capsys.readouterr().out
     before = set(other.rglob("*"))
     add_interrupted(str(tiny_gguf), "--bits", "32", "--name", "wide", "--store", str(other))
@@ -284,6 +290,7 @@ def test_the_list_says_what_fits_this_device_and_a_swarm_without_a_model(
     device |= {"memory_budget_bytes": 4 * 10**9, "kernel_mb_per_s": 10_000}
     members = [device | {"node": letter * 16} for letter in "ab"]
     status = {"node": {"me": "a" * 16, "members": members}}
+    monkeypatch.setattr(model_list, "catalogue", catalogue)
     monkeypatch.setattr(model_list, "get_status", lambda *_: typed(status))
     run("list")
     shown = capsys.readouterr().out
@@ -385,12 +392,6 @@ def test_an_alias_is_made_listed_and_removed(
         run("cp", "nothing", "other")
     assert (run("rm", "third"), Store(place).names()) == (0, ["tiny"])
     assert (run("rm", "tiny", "--force"), Store(place).names()) == (0, [])
-
-
-def listed(capsys: Captured, key: str) -> list:
-    capsys.readouterr()
-    run("list", "--json")
-    return json.loads(capsys.readouterr().out)[key]
 
 
 def test_aliases_of_earlier_releases_are_read(place, tiny_gguf, capsys) -> None:
