@@ -1,12 +1,10 @@
 """Pruned attention in whole models: in every layout, through a failure, and in the prefix cache."""
 
-from contextlib import ExitStack, closing
-
 import pytest
 
 from coeld.engine.model.batch import Pruning, RowCount
 from coeld.store.store import Store
-from lab.engines.span_devices import CHAIN, A, B, C, D, Device, drain, gathered, routed
+from lab.engines.span_devices import CHAIN, A, B, C, D, drain, gathered, routed
 from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import write_folder
 from tests.harness.attention_pruning import PROMPT, PRUNING, scored
@@ -24,11 +22,8 @@ def store(tmp_path_factory) -> Store:
 
 
 @pytest.fixture(params=["llama", "qwen3_moe"])
-def devices(store, request):
-    manifest = store.manifest(request.param)
-    with ExitStack() as stack:
-        made = (Device(manifest, store, node, manifest.demand().lots()) for node in (D, A, B, C))
-        yield [stack.enter_context(closing(device)) for device in made]
+def devices(store, start, request):
+    return [start(store.manifest(request.param), store, node) for node in (D, A, B, C)]
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)

@@ -4,7 +4,7 @@ import os
 import re
 import subprocess
 import sys
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import patch
 
@@ -28,33 +28,31 @@ from lab.engines.span_devices import PROMPT, A, B, C, Device, gathered, routed
 from lab.models.importing import import_file
 from lab.models.quantized import write_granite
 from lab.models.tiny_checkpoints import FAMILIES, write_folder
-from lab.models.tiny_hybrids import HYBRIDS, write_hybrid
+from lab.models.tiny_hybrids import HYBRIDS
 from tests.conftest import GRANITE
 from tests.harness.logits import ROUNDING, assert_like_native
 from tests.harness.open_models import on_backend
 
 
 def imported(root: Path, family: str = "olmoe", **precision):
-    source = (write_hybrid if family in HYBRIDS else write_folder)(root / family, family)
-    store = Store(root / "store")
+    source, store = write_folder(root / family, family), Store(root / "store")
     return import_file(store, source, "m", precision=Precision(**precision)), store
 
 
 @pytest.fixture(scope="module")
-def moe(tmp_path_factory):
-    return imported(tmp_path_factory.mktemp("moe"))
+def moe(stores):
+    return stores("olmoe").manifest("tiny"), stores("olmoe")
 
 
 @pytest.fixture
-def device(moe):
+def device(moe, start):
     def make(node, backend="onnxruntime", model=moe) -> Device:
-        made = stack.enter_context(closing(Device(*model, node, model[0].demand().lots())))
+        made = start(*model, node)
         made.model.use_backend(backend)
         made.scheduler.speculate = False
         return made
 
-    with ExitStack() as stack:
-        yield make
+    return make
 
 
 def rows(request) -> int:
@@ -122,8 +120,8 @@ def test_a_group_of_both_back_ends_agrees_and_outlives_either(moe, device, asked
         for name in sorted({*FAMILIES, *HYBRIDS})
     ],
 )
-def test_every_family_computes_all_its_experts_there(tmp_path, device, family) -> None:
-    made = imported(tmp_path, family)
+def test_every_family_computes_all_its_experts_there(stores, device, family) -> None:
+    made = stores(family).manifest("tiny"), stores(family)
     one = device(A, model=made)
     assert one.model.backend.native_for == ()
     assert not one.model.experts.held.experts[..., :-2].any()  # no matrices, only sessions

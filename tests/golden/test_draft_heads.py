@@ -119,17 +119,9 @@ def test_a_quantized_head_stays_close(store, name) -> None:
 
 
 @pytest.fixture
-def devices():
+def devices(start):
     """Makes A, B, C and D on a store."""
-    made = []
-
-    def make(store: Store) -> list[Device]:
-        made.extend(Device(store.manifest("m"), store, node) for node in (A, B, C, D))
-        return made[-4:]
-
-    yield make
-    for each in made:
-        each.close()
+    return lambda store: [start(store.manifest("m"), store, node) for node in (A, B, C, D)]
 
 
 def assign(devices: list[Device], **changes) -> Device:

@@ -9,25 +9,19 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from coeld.engine.serving.bench.measure import logits_of
 from coeld.importing.importer import Precision
 from coeld.store.store import Store
 from lab.models.memory_checkpoint import gguf_spelling
-from lab.models.tiny_checkpoints import FAMILIES, digest, write_folder
+from lab.models.tiny_checkpoints import FAMILIES, digest
 from lab.models.tiny_files import write_gguf
-from tests.harness.logits import imported_logits, log_softmax
+from tests.harness.logits import difference, imported_logits, log_softmax
+from tests.harness.open_models import opened
 
 GOLDEN = Path(__file__).with_name("families")
 NAMES = sorted(FAMILIES)
 UNSAID = {"qwen2": 16, "mixtral": 24, "mistral": 20}
 """Windows that GGUF files of these families cannot express: only the tokens before are the same."""
-
-
-@pytest.fixture(scope="module")
-def folders(tmp_path_factory) -> Path:
-    root = tmp_path_factory.mktemp("families")
-    for name in NAMES:
-        write_folder(root / name, name)
-    return root
 
 
 def golden(name: str) -> tuple[np.ndarray, np.ndarray]:
@@ -36,25 +30,23 @@ def golden(name: str) -> tuple[np.ndarray, np.ndarray]:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_this_machine_makes_the_checkpoint_that_transformers_saw(folders: Path, name: str) -> None:
-    assert digest(folders / name) == str(np.load(GOLDEN / f"{name}.npz")["digest"])
-
-
-@pytest.mark.parametrize("name", NAMES)
 def test_with_float32_weights_the_logits_are_those_of_transformers(
-    folders: Path, tmp_path: Path, name: str
+    folders, tmp_path: Path, name: str
 ) -> None:
+    seen = str(np.load(GOLDEN / f"{name}.npz")["digest"])
+    assert digest(folders(name)) == seen, "this machine makes another checkpoint"
     tokens, expected = golden(name)
-    found = imported_logits(Store(tmp_path), folders / name, tokens, Precision(32, 32))
-    worst = np.abs(found - expected).max() / np.abs(expected).max()
+    found = imported_logits(Store(tmp_path), folders(name), tokens, Precision(32, 32))
+    worst = difference(found, expected)
     print(f"{name}: largest relative difference {worst:.1e}")
     assert worst < 1e-3
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_with_int8_weights_they_stay_close(folders: Path, tmp_path: Path, name: str) -> None:
+def test_with_int8_weights_they_stay_close(stores, name: str) -> None:
     tokens, logits = golden(name)
-    found = log_softmax(imported_logits(Store(tmp_path), folders / name, tokens, Precision()))
+    model = opened(stores(name))
+    found = log_softmax(np.stack([logits_of(model, t.tolist(), range(len(t))) for t in tokens]))
     expected = log_softmax(logits)
     top1 = float((found.argmax(-1) == expected.argmax(-1)).mean())
     kl = float((np.exp(expected) * (expected - found)).sum(-1).mean())

@@ -1,6 +1,6 @@
 """Families whose layers differ: the logits of transformers, and the same bits however they run."""
 
-from functools import cache
+from contextlib import closing
 
 import gguf
 import numpy as np
@@ -17,12 +17,12 @@ from coeld.importing.quantize.calibration import CalibrationPass, head_input
 from coeld.importing.quantize.calibration import logits_of as exact_logits
 from coeld.store.store import Store
 from coeld.ui.cli import main
-from lab.engines.span_devices import CHAIN, A, B, C, D, Device, gathered, routed
+from lab.engines.span_devices import CHAIN, A, B, C, D, routed
 from lab.models.hybrid_gguf import GOLDEN, converted
 from lab.models.importing import import_file
 from lab.models.tiny_checkpoints import digest
 from lab.models.tiny_files import write_gguf
-from lab.models.tiny_hybrids import HYBRIDS, IN_GGUF, ROWS, golden_tokens, write_hybrid
+from lab.models.tiny_hybrids import HYBRIDS, IN_GGUF, ROWS, golden_tokens
 from tests.harness.logits import log_softmax
 from tests.harness.open_models import imported, opened
 
@@ -30,23 +30,6 @@ TOKENS = golden_tokens().tolist()
 FIRST = range(56)
 each_family = pytest.mark.parametrize("name", HYBRIDS)
 each_in_gguf = pytest.mark.parametrize("name", IN_GGUF)
-
-
-@pytest.fixture(scope="module")
-def folders(tmp_path_factory):
-    return cache(lambda name: write_hybrid(tmp_path_factory.mktemp(name), name))
-
-
-@pytest.fixture(scope="module")
-def stores(tmp_path_factory, folders):
-    """With the default precision."""
-
-    @cache
-    def store(name: str) -> Store:
-        import_file(made := Store(tmp_path_factory.mktemp("store")), folders(name), "tiny")
-        return made
-
-    return store
 
 
 def difference(name: str, found: np.ndarray) -> float:
@@ -134,37 +117,31 @@ def test_all_kernels_of_this_processor_give_the_same_bits(stores, name) -> None:
 @each_family
 def test_experts_from_disk_give_the_same_bits(stores, name) -> None:
     whole, offloading = opened(stores(name)), opened(stores(name), 0.3)
-    try:
+    with closing(offloading.offloader):
         assert offloading.experts.held.offloaded
         both = (logits_of(each, TOKENS[:56], FIRST) for each in (whole, offloading))
         assert np.array_equal(*both)
-    finally:
-        offloading.offloader.close()
 
 
 @pytest.mark.parametrize("way", ["four ranks", "three stages"])
 @each_family
-def test_several_devices_give_the_same_bits_also_in_one_batch(stores, name, way) -> None:
+def test_several_devices_give_the_same_bits_also_in_one_batch(
+    stores, start, lead, name, way
+) -> None:
     manifest = (store := stores(name)).manifest("tiny")
-    lots, alone = manifest.demand().lots(), Device(manifest, store, D, manifest.demand().lots())
+    lots, alone = manifest.demand().lots(), start(manifest, store, D)
     if way == "four ranks":
         held = ([lot for lot in lots if lot.expert // 2 == rank] for rank in range(4))
-        devices = gathered(
-            [Device(manifest, store, *each) for each in zip((A, B, C, D), held, strict=True)]
-        )
+        asked = lead(manifest, store, held)
     else:
         chain = *CHAIN[:2], CHAIN[2]._replace(stop=manifest.shape.layers)
-        devices = routed([Device(manifest, store, node, lots) for node in (A, B, C)], chain)
-    devices[0].scheduler.chunk_tokens_min = 256
-    try:
-        both = (logits_of(each.model, TOKENS[:150], range(150)) for each in (devices[0], alone))
-        assert np.array_equal(*both)
-        requests = [devices[0].submit(8, TOKENS[n : 3 * n]) for n in (2, 30, 70)]
-        devices[0].finish()
-        assert all(each.listener.tokens == alone.answer(8, each.prompt) for each in requests)
-        long = TOKENS[:299]  # a group splits it into two micro-batches, in the middle of a page
-        assert np.array_equal(*(logits_of(d.model, long, [298]) for d in (devices[0], alone)))
-        assert devices[0].calls()[B]
-    finally:
-        for each in (*devices, alone):
-            each.close()
+        asked = routed([start(manifest, store, node) for node in (A, B, C)], chain)[0]
+    asked.scheduler.chunk_tokens_min = 256
+    both = (logits_of(each.model, TOKENS[:150], range(150)) for each in (asked, alone))
+    assert np.array_equal(*both)
+    requests = [asked.submit(8, TOKENS[n : 3 * n]) for n in (2, 30, 70)]
+    asked.finish()
+    assert all(each.listener.tokens == alone.answer(8, each.prompt) for each in requests)
+    long = TOKENS[:299]  # a group splits it into two micro-batches, in the middle of a page
+    assert np.array_equal(*(logits_of(d.model, long, [298]) for d in (asked, alone)))
+    assert asked.calls()[B]

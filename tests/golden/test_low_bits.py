@@ -1,6 +1,5 @@
 """A model in the types of 1 to 3 bits runs in every way that others do."""
 
-from contextlib import ExitStack, closing
 from unittest.mock import patch
 
 import numpy as np
@@ -15,7 +14,7 @@ from coeld.store import slices
 from coeld.store.shape import tensor_bytes
 from coeld.store.store import Store
 from coeld.store.tile_formats import LOW_BIT_FORMATS
-from lab.engines.span_devices import A, B, C, Device, gathered
+from lab.engines.span_devices import A
 from lab.models.importing import import_file
 from lab.models.quantized import write_granite
 from tests.harness.experts import summed
@@ -87,17 +86,13 @@ def test_onnx_runtime_runs_a_stored_expert_and_the_whole_model(striped, alone) -
     assert_like_native(on_backend(manifest, striped), striped)
 
 
-def test_a_pruned_prompt_gives_the_same_tokens_alone_and_in_a_group(striped) -> None:
+def test_a_pruned_prompt_gives_the_same_tokens_alone_and_in_a_group(striped, start, lead) -> None:
     manifest, answers = manifest_of(striped), []
-    for nodes in [A], [A, B, C]:
-        with ExitStack() as stack:
-            lots = manifest.demand().lots()
-            devices = [
-                stack.enter_context(closing(Device(manifest, striped, n, lots))) for n in nodes
-            ]
-            first = gathered(devices)[0] if len(devices) > 1 else devices[0]
-            request = first.submit(4, [20, 21] * 20, pruning=Pruning(2, 36, bytes([1])))
-            first.finish()
-            assert request.stats.rows[RowCount.FUSED] > 0
-            answers.append(request.listener.tokens)
+    for asked in (
+        start(manifest, striped, A),
+        lead(manifest, striped, [manifest.demand().lots()] * 3),
+    ):
+        request = asked.ask(4, [20, 21] * 20, pruning=Pruning(2, 36, bytes([1])))
+        assert request.stats.rows[RowCount.FUSED] > 0
+        answers.append(request.listener.tokens)
     assert answers[0] == answers[1]

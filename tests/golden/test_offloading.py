@@ -3,7 +3,7 @@
 import errno
 import shutil
 import threading
-from dataclasses import replace
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import patch
 
@@ -23,7 +23,7 @@ from coeld.store.store import Store
 from lab.engines.span_devices import A, B, Device, gathered
 from lab.models.importing import import_file
 from lab.models.quantized import write_granite
-from lab.models.tiny_checkpoints import FAMILIES, write_folder
+from tests.harness.family_variants import write_resized
 from tests.harness.logits import TOKENS, logits
 from tests.harness.open_models import budget, manifest_of, opened
 
@@ -31,16 +31,16 @@ KINDS = "whole", "sliced", "striped", "biased", "older stripes"
 
 
 @pytest.fixture(scope="module")
-def stores(tmp_path_factory):
-    root, family = tmp_path_factory.mktemp("offloading"), FAMILIES["gpt_oss"]
+def stores(tmp_path_factory, folders):
+    root = tmp_path_factory.mktemp("offloading")
     found = {kind: Store(root / kind) for kind in KINDS}
     file = write_granite(root / "m.gguf", ["Q4_0"], experts=6, width=768, bfloat16=True)
-    import_file(found["whole"], write_folder(root / "mixtral", "mixtral"), "m")
+    import_file(found["whole"], folders("mixtral"), "m")
     import_file(found["sliced"], file, "m")
-    wider = replace(family, config=family.config | {"intermediate_size": 768})
-    with patch.object(slices, "LOTS_MAX", 1), patch.dict(FAMILIES, wider=wider):
+    wider = write_resized(root / "wider", "gpt_oss", intermediate_size=768)
+    with patch.object(slices, "LOTS_MAX", 1):
         import_file(found["striped"], file, "m")
-        import_file(found["biased"], write_folder(root / "wider", "wider"), "m")
+        import_file(found["biased"], wider, "m")
     shutil.copytree(Path(__file__).parents[1] / "samples/format-4", found["older stripes"].root)
     return found
 
@@ -158,13 +158,10 @@ def test_ranks_that_offload_give_the_bits_of_one_device(stores) -> None:
     store = stores["biased"]
     lots = manifest_of(store).demand().lots()
     two = [offloading(store, 0.3, node, lots[at::2]) for at, node in enumerate((A, B))]
-    try:
+    with closing(two[0]), closing(two[1]):
         gathered(two)
         assert np.array_equal(logits(two[0].model), logits(opened(store)))
         assert all(each.model.offloader.meter.total.misses for each in two)
-    finally:
-        for each in two:
-            each.close()
 
 
 def failing(device: Device) -> tuple[list, str]:
@@ -220,10 +217,8 @@ def test_a_disk_that_hangs_ends_the_answer(store) -> None:
 
 
 def test_a_dense_model_keeps_what_fits_instead_of_cycling_through_the_pool(tmp_path) -> None:
-    store, family = Store(tmp_path), FAMILIES["llama"]
-    deeper = replace(family, config=family.config | {"num_hidden_layers": 8})
-    with patch.dict(FAMILIES, deeper=deeper):
-        import_file(store, write_folder(tmp_path / "source", "deeper"), "m")
+    deeper = write_resized(tmp_path / "source", "llama", num_hidden_layers=8)
+    import_file(store := Store(tmp_path), deeper, "m")
     device = offloading(store, 0.75)
     device.ask(40)
     device.close()

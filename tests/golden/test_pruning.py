@@ -1,7 +1,7 @@
 """Pruned prompts: what they compute and send, in every layout, and whom their KV pages serve."""
 
-from contextlib import ExitStack, closing
-from functools import cache, partial
+from contextlib import closing
+from functools import partial
 
 import numpy as np
 import pytest
@@ -16,10 +16,11 @@ from coeld.ids import Lot
 from coeld.importing.importer import Precision
 from coeld.store.shape import Attention
 from coeld.store.store import Store
-from lab.engines.span_devices import CHAIN, A, B, C, D, Device, gathered, routed
+from lab.engines.span_devices import CHAIN, A, B, C, Device, routed
 from lab.models import tiny_checkpoints
 from lab.models.importing import import_file
-from lab.models.tiny_hybrids import HYBRIDS, golden_tokens, write_hybrid
+from lab.models.tiny_hybrids import golden_tokens
+from lab.sizes import sized
 from tests.harness.kernels import KERNELS
 from tests.harness.open_models import manifest_of, opened
 
@@ -29,37 +30,20 @@ NAMES = "olmoe", "qwen2_moe", "qwen3_next", "lfm2_moe", "gemma4", "qwen4_moe"
 several residual streams."""
 
 
-@pytest.fixture(scope="module")
-def stores(tmp_path_factory):
-    @cache
-    def store(name: str) -> Store:
-        write = write_hybrid if name in HYBRIDS else tiny_checkpoints.write_folder
-        folder = write(tmp_path_factory.mktemp(name), name)
-        import_file(made := Store(tmp_path_factory.mktemp("store")), folder, "tiny")
-        return made
-
-    return store
-
-
 @pytest.fixture
-def layout():
+def layout(start, lead):
     """Returns a function that makes the device that is asked."""
 
     def asked(store: Store, way: str) -> Device:
         manifest = manifest_of(store)
+        if way == "pipeline":
+            chain = *CHAIN[:2], CHAIN[2]._replace(stop=manifest.shape.layers)
+            return routed([start(manifest, store, node) for node in (A, B, C)], chain)[0]
         lots = manifest.demand().lots()
         quarters = [[lot for lot in lots if lot.expert // 2 == rank] for rank in range(4)]
-        held = {"alone": [lots], "pipeline": [lots] * 3, "group": quarters}[way]
-        devices = [
-            stack.enter_context(closing(Device(manifest, store, *each)))
-            for each in zip((A, B, C, D), held, strict=False)
-        ]
-        if way == "pipeline":
-            return routed(devices, [*CHAIN[:2], CHAIN[2]._replace(stop=manifest.shape.layers)])[0]
-        return gathered(devices)[0] if way == "group" else devices[0]
+        return lead(manifest, store, quarters) if way == "group" else start(manifest, store, A)
 
-    with ExitStack() as stack:
-        yield asked
+    return asked
 
 
 def falling(store: Store, stop: int) -> Pruning:
@@ -98,7 +82,7 @@ def slow_fusion(x, gates, limits, windows, outputs) -> tuple[np.ndarray, np.ndar
     return sums, borrowed
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sized(1, 3)))
 def test_skipped_rows_borrow_within_their_window_and_request(stores, monkeypatch, seed) -> None:
     model, rng = opened(stores("olmoe")), np.random.default_rng(seed)
     shape, positions = model.manifest.shape, np.r_[100:300, 290:330]

@@ -7,7 +7,6 @@ import pytest
 
 from coeld.engine.model.graphs import some_experts
 from coeld.engine.model.native.sessions import CpuSession
-from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.open_model import OpenModel
 from coeld.engine.worker.kernels import run_reference
 from coeld.errors import BadModelFile
@@ -16,13 +15,12 @@ from coeld.importing.formats.gguf import GgufFile
 from coeld.importing.quantize.precision import Precision, plan_import
 from coeld.store.manifest import parse_manifest
 from coeld.store.store import Store
-from lab.engines.span_devices import A, B, Device, gathered
 from lab.models.importing import import_file
 from lab.models.memory_checkpoint import gguf_spelling
 from lab.models.quantized import Type, write_granite
 from lab.models.tiny_checkpoints import FAMILIES
 from lab.models.tiny_files import write_gguf
-from tests.harness.logits import TOKENS, distance
+from tests.harness.logits import distance, logits
 
 MIXED = "Q4_K F16 Q3_K Q5_K Q2_K IQ4_XS Q4_0 Q8_0 MXFP4 IQ4_NL Q6_K".split()  # noqa: SIM905
 FLOAT32 = Precision(32, 32)
@@ -45,6 +43,16 @@ def opened(store, path, precision=None, requantized=()) -> OpenModel:
     return model
 
 
+@pytest.fixture(scope="module")
+def kept(mixed) -> OpenModel:
+    return opened(Store(mixed.with_name("kept")), mixed)
+
+
+@pytest.fixture(scope="module")
+def exact(mixed) -> OpenModel:
+    return opened(Store(mixed.with_name("exact")), mixed, FLOAT32)
+
+
 @pytest.mark.parametrize("name", sorted(FAMILIES))
 def test_every_family(store, tmp_path, name: str) -> None:
     path = write_gguf(tmp_path / "m.gguf", gguf_spelling(name), Type.Q4_0)
@@ -61,41 +69,33 @@ def test_every_family(store, tmp_path, name: str) -> None:
 
 
 @pytest.mark.parametrize("trunk_bits", [None, 8, 32])
-def test_every_matrix_may_have_its_own_type(store, mixed, trunk_bits) -> None:
+def test_every_matrix_may_have_its_own_type(store, mixed, exact, trunk_bits) -> None:
     precision = Precision(trunk_bits=trunk_bits)
     model = opened(store, mixed, precision)
-    assert distance(model, opened(store, mixed, FLOAT32)) < 0.03
+    assert distance(model, exact) < 0.03
     assert (
         plan_import(GgufFile(mixed), precision)[1].weights_bytes() == model.manifest.weights_bytes
     )
 
 
-def test_every_format_of_a_model_is_compared_with_onnx_runtime(store, mixed) -> None:
-    probes = opened(store, mixed).experts.probes()
+def test_every_format_of_a_model_is_compared_with_onnx_runtime(kept) -> None:
+    probes = kept.experts.probes()
     assert {key.split(",")[0] for key in probes} == {*MIXED} - {"F16"}
     assert max(probe().error(run_reference) for probe in probes.values()) < 1e-5
 
 
 @pytest.mark.parametrize("bits", [None, 32])
-def test_each_further_trunk_bit_reduces_the_error(store, mixed, bits) -> None:
-    exact = opened(store, mixed, FLOAT32)
+def test_each_further_trunk_bit_reduces_the_error(store, mixed, exact, bits) -> None:
     four, five, six = (distance(opened(store, mixed, Precision(bits, n)), exact) for n in (4, 5, 6))
     assert six < 0.75 * five < 0.75**2 * four
 
 
-def test_two_devices_give_the_logits_of_one(store, mixed) -> None:
-    alone = opened(store, mixed)
-    manifest, lots = alone.manifest, alone.manifest.demand().lots()
+def test_two_devices_give_the_logits_of_one(mixed, kept, lead) -> None:
+    manifest, lots = kept.manifest, kept.manifest.demand().lots()
     assert (manifest.shards, manifest.shared_slices, manifest.shape.slices) == (2, 2, 2)
     halves = [[lot for lot in lots if lot.expert // 3 == half] for half in (0, 1)]
-    devices = [Device(manifest, store, n, lots=halves[n == B]) for n in (A, B)]
-    try:
-        gathered(devices, (2, 1))
-        both = (logits_of(each, TOKENS, range(40)) for each in (devices[0].model, alone))
-        assert np.array_equal(*both)
-    finally:
-        for device in devices:
-            device.close()
+    asked = lead(manifest, Store(mixed.with_name("kept")), halves, (2, 1))
+    assert np.array_equal(logits(asked.model), logits(kept))
 
 
 def test_q8_0_experts_can_be_held_in_4_bits(store, tmp_path) -> None:
@@ -120,8 +120,8 @@ def test_a_scale_that_is_not_finite_names_its_tensor(store, mixed, tmp_path) -> 
         import_file(store, tmp_path / "bad.gguf", "bad")
 
 
-def test_manifests_list_their_layers_and_unknown_ones_are_refused(store, mixed) -> None:
-    text = import_file(store, mixed, "m").to_json()
+def test_manifests_list_their_layers_and_unknown_ones_are_refused(kept) -> None:
+    text = kept.manifest.to_json()
     first, second = json.loads(text)["layers"]
     assert first["expert_bytes"] != second["expert_bytes"]
     for old, new, message in [

@@ -1,7 +1,5 @@
 """Two ranks that hold the same KV head divide its queries by token, and no bit changes."""
 
-from contextlib import ExitStack, closing
-
 import numpy as np
 import pytest
 
@@ -10,7 +8,7 @@ from coeld.importing.importer import Precision
 from coeld.sizing.context import cache_share
 from coeld.store.store import Store
 from coeld.wire.layout import shares
-from lab.engines.span_devices import A, B, C, D, Device, drain, gathered
+from lab.engines.span_devices import A, B, C, D, drain, gathered
 from lab.models.importing import import_file
 from lab.models.tiny_hybrids import HYBRIDS, golden_tokens, tensors_of, write_hybrid
 from tests.harness.attention_pruning import scored
@@ -35,12 +33,8 @@ def store(tmp_path_factory) -> Store:
 
 
 @pytest.fixture
-def devices(store):
-    def start(nodes, name="fused") -> list[Device]:
-        return [stack.enter_context(closing(Device(store.manifest(name), store, n))) for n in nodes]
-
-    with ExitStack() as stack:
-        yield start
+def devices(store, start):
+    return lambda nodes, name="fused": [start(store.manifest(name), store, n) for n in nodes]
 
 
 @pytest.mark.parametrize(("name", "ranks"), [("fused", 4), ("tiled", 3)])

@@ -1,13 +1,10 @@
 """Routed experts in slices of their neurons: the same model, which devices share more evenly."""
 
 import json
-from dataclasses import replace
-from unittest.mock import patch
 
 import numpy as np
 import pytest
 
-from coeld.engine.serving.bench.measure import logits_of
 from coeld.errors import BadModelFile
 from coeld.importing.encoders.encoder_import import open_local
 from coeld.importing.families import blueprint
@@ -17,10 +14,10 @@ from coeld.store.manifest import parse_manifest
 from coeld.store.shape import expert_matrices, matrix_form
 from coeld.store.store import Store
 from coeld.ui.cli import main
-from lab.engines.span_devices import A, B, Device, gathered
+from lab.engines.span_devices import B
 from lab.models.importing import import_file, quiet
-from lab.models.tiny_checkpoints import FAMILIES, write_folder
-from tests.harness.logits import imported_logits
+from tests.harness.family_variants import write_resized
+from tests.harness.logits import imported_logits, logits
 
 TOKENS = np.arange(3, 27)[None]
 
@@ -28,10 +25,7 @@ TOKENS = np.arange(3, 27)[None]
 @pytest.fixture(scope="module")
 def wide(tmp_path_factory):
     """This uses the family whose experts have biases."""
-    family = FAMILIES["gpt_oss"]
-    wider = replace(family, config=family.config | {"intermediate_size": 512})
-    with patch.dict(FAMILIES, wider=wider):
-        return write_folder(tmp_path_factory.mktemp("wide") / "m", "wider")
+    return write_resized(tmp_path_factory.mktemp("wide") / "m", "gpt_oss", intermediate_size=512)
 
 
 @pytest.fixture(scope="module")
@@ -48,19 +42,12 @@ def test_slices_give_the_logits_of_whole_experts(wide, tmp_path) -> None:
     assert np.abs(cut - whole).max() < 1e-5 * np.abs(whole).max()
 
 
-def test_two_devices_with_a_half_each_say_what_one_says(sliced) -> None:
+def test_two_devices_with_a_half_each_say_what_one_says(sliced, start, lead) -> None:
     manifest, lots = sliced[0], sliced[0].demand().lots()
     assert manifest.shape.slices == 2
     halves = ([lot for lot in lots if lot.expert // manifest.shape.routed == n] for n in (0, 1))
-    held = zip((A, B, B), (*halves, lots), strict=True)
-    *two, alone = (Device(*sliced, node, lots=own) for node, own in held)
-    try:
-        gathered(two, (1, 1))
-        both = (logits_of(each.model, range(3, 43), range(40)) for each in (two[0], alone))
-        assert np.array_equal(*both)
-    finally:
-        for each in (*two, alone):
-            each.close()
+    asked, alone = lead(*sliced, halves, (1, 1)), start(*sliced, B)
+    assert np.array_equal(logits(asked.model), logits(alone.model))
 
 
 def test_each_slice_is_measured_and_has_a_width_of_its_own(wide, tmp_path) -> None:

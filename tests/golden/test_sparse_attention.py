@@ -38,17 +38,8 @@ def stores(tmp_path_factory):
 
 
 @pytest.fixture
-def device():
-    made = []
-
-    def make(store: Store, node, manifest=None, **options) -> Device:
-        manifest = manifest or store.manifest("tiny")
-        made.append(Device(manifest, store, node, manifest.demand().lots(), **options))
-        return made[-1]
-
-    yield make
-    for each in made:
-        each.close()
+def device(start):
+    return lambda store, node, **options: start(store.manifest("tiny"), store, node, **options)
 
 
 def arranged(devices: list[Device], way: str) -> list[Device]:
@@ -56,11 +47,11 @@ def arranged(devices: list[Device], way: str) -> list[Device]:
 
 
 @SLOW
-def test_dense_attention_would_miss_the_golden_logits_beyond_2051_tokens(stores, device) -> None:
+def test_dense_attention_would_miss_the_golden_logits_beyond_2051_tokens(stores, start) -> None:
     manifest = (store := stores("long")).manifest("tiny")
     first, sparse, last = manifest.shape.mixers
     mixers = first, replace(sparse, indexer=None), last
-    dense = device(store, A, replace(manifest, shape=replace(manifest.shape, mixers=mixers)))
+    dense = start(replace(manifest, shape=replace(manifest.shape, mixers=mixers)), store, A)
     found, expected = logits_of(dense.model, TOKENS, ROWS.tolist()), np.load(GOLDEN / "qwen4.npz")
     within = ROWS < 2051
     assert difference(found[within], expected["logits"][within]) < 1e-4

@@ -1,6 +1,6 @@
 """Qwen4's residual streams and n-gram convolution, where a group divides them by token."""
 
-from contextlib import ExitStack, closing
+from functools import partial
 
 import numpy as np
 import pytest
@@ -12,28 +12,21 @@ from coeld.engine.parallel.micro_batches import halves
 from coeld.engine.serving.bench.measure import TokenCollector, finish, logits_of
 from coeld.store.store import Store
 from lab.engines.layouts import Span
-from lab.engines.span_devices import HIGH, LOTS, LOW, A, B, C, D, Device, drain, gathered, routed
-from lab.models.importing import import_file
-from lab.models.tiny_hybrids import golden_tokens, write_hybrid
+from lab.engines.span_devices import HIGH, LOW, A, B, C, D, Device, drain, gathered, routed
+from lab.models.tiny_hybrids import golden_tokens
 from tests.harness.logits import Recording, log_softmax
 
 TOKENS = golden_tokens().tolist()
 
 
 @pytest.fixture(scope="module")
-def store(tmp_path_factory) -> Store:
-    root = tmp_path_factory.mktemp("streams")
-    import_file(made := Store(root / "store"), write_hybrid(root / "m", "qwen4_moe"), "tiny")
-    return made
+def store(stores) -> Store:
+    return stores("qwen4_moe")
 
 
 @pytest.fixture
-def device(store):
-    with ExitStack() as stack:
-        manifest = store.manifest("tiny")
-        yield lambda node, lots=LOTS: stack.enter_context(
-            closing(Device(manifest, store, node, lots))
-        )
+def device(store, start):
+    return partial(start, store.manifest("tiny"), store)
 
 
 def is_exact(request, alone: Device) -> bool:

@@ -1,7 +1,7 @@
 """Experts in stripes: the same model in as many lots, of which any range is an even share."""
 
 import json
-from dataclasses import replace
+from functools import cache
 from unittest.mock import patch
 
 import numpy as np
@@ -21,11 +21,12 @@ from coeld.store import slices
 from coeld.store.manifest import parse_manifest
 from coeld.store.shape import expert_matrices, matrix_form
 from coeld.store.store import Store
-from lab.engines.span_devices import A, B, C, Device, gathered
 from lab.models.importing import import_file, quiet
 from lab.models.quantized import write_granite
-from lab.models.tiny_checkpoints import FAMILIES, write_folder
+from lab.sizes import sized
 from tests.harness.experts import summed
+from tests.harness.family_variants import write_resized
+from tests.harness.open_models import on_backend
 
 TOKENS = range(3, 27)
 STRIPES = {"Q4_0": 4, "Q8_0": 4, "Q4_K": 3}
@@ -40,14 +41,24 @@ def too_many_experts():
 @pytest.fixture(scope="module")
 def sources(tmp_path_factory):
     """GGUF files with six experts, and a checkpoint whose experts have biases."""
-    root, family = tmp_path_factory.mktemp("sources"), FAMILIES["gpt_oss"]
+    root = tmp_path_factory.mktemp("sources")
     found = {
         kind: write_granite(root / f"{kind}.gguf", [kind], experts=6, width=768, bfloat16=True)
         for kind in STRIPES
     }
-    wider = replace(family, config=family.config | {"intermediate_size": 768})
-    with patch.dict(FAMILIES, wider=wider):
-        return found | {"biased": write_folder(root / "biased", "wider")}
+    return found | {"biased": write_resized(root / "biased", "gpt_oss", intermediate_size=768)}
+
+
+@pytest.fixture(scope="module")
+def striped(tmp_path_factory, sources):
+    """Returns the manifest and the store of a source that is imported without options."""
+
+    @cache
+    def imported(source: str):
+        store = Store(tmp_path_factory.mktemp("striped"))
+        return import_file(store, sources[source], "m"), store
+
+    return imported
 
 
 def opened(tmp_path, source, name="tiny", requantized=(), **precision) -> OpenModel:
@@ -104,9 +115,9 @@ def test_stripes_and_a_bfloat16_router_give_the_bits_of_as_many_slices(
 
 
 @pytest.mark.parametrize("source", [*STRIPES, "biased"])
-def test_a_lot_is_an_expert_that_onnx_runtime_computes_alike(sources, tmp_path, source) -> None:
-    model = opened(tmp_path, sources[source])
-    manifest, store = model.manifest, Store(tmp_path)
+def test_a_lot_is_an_expert_that_onnx_runtime_computes_alike(striped, source) -> None:
+    manifest, store = striped(source)
+    model = on_backend(manifest, store, "native")
     assert manifest.shape.stripes == STRIPES.get(source, 3)
     for probe in model.experts.probes().values():
         assert max(probe().error(run_reference), probe().error(None)) < 0.03
@@ -124,20 +135,13 @@ def _shared_threads() -> ort.SessionOptions:
 
 
 @pytest.mark.parametrize("source", ["Q4_0", "Q4_K", "biased"])
-@pytest.mark.parametrize("seed", range(2))
-def test_any_placement_with_replicas_gives_the_bits_of_one_device(sources, tmp_path, source, seed):
-    alone, rng = opened(tmp_path, sources[source]), np.random.default_rng(seed)
+@pytest.mark.parametrize("seed", range(sized(1, 2)))
+def test_any_placement_with_replicas_gives_the_bits_of_one_device(striped, lead, source, seed):
+    alone, rng = on_backend(*striped(source), "native"), np.random.default_rng(seed)
     holders = {lot: rng.integers(1, 8) for lot in alone.manifest.demand().lots()}
     held = ([lot for lot, bits in holders.items() if bits >> at & 1] for at in range(3))
-    three = [
-        Device(alone.manifest, Store(tmp_path), *own) for own in zip((A, B, C), held, strict=True)
-    ]
-    try:
-        gathered(three, (3, 2, 1))
-        assert np.array_equal(logits(three[0].model), logits(alone)), f"seed {seed}"
-    finally:
-        for each in three:
-            each.close()
+    asked = lead(*striped(source), held, (3, 2, 1))
+    assert np.array_equal(logits(asked.model), logits(alone)), f"seed {seed}"
 
 
 def test_each_lot_is_measured_and_has_a_width_of_its_own(sources, tmp_path) -> None:
@@ -160,17 +164,11 @@ def test_a_router_that_bfloat16_would_round_stays_float32(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("kind", STRIPES)
-def test_a_plan_of_the_file_type_has_the_sizes_of_the_import(sources, tmp_path, kind) -> None:
-    manifest = import_file(Store(tmp_path), sources[kind], "m")
+def test_a_plan_of_the_file_type_has_the_sizes_of_the_import(sources, striped, kind) -> None:
+    manifest, _store = striped(kind)
     shape = ShapeFile("m", 2, 256, 8, 2, 64, 768, 275, experts=6, top_k=2, shared_width=512)
     planned, stored = shape.quantized_demand(kind), manifest.demand()
-    for name in [
-        "expert_bytes",
-        "trunk_bytes",
-        "attention_bytes",
-        "shards",
-        "stripes",
-    ]:
+    for name in "expert_bytes", "trunk_bytes", "attention_bytes", "shards", "stripes":
         assert getattr(planned, name) == getattr(stored, name), name
     assert installed_bytes(open_local(sources[kind]), Precision()) > manifest.weights_bytes
 
@@ -178,8 +176,8 @@ def test_a_plan_of_the_file_type_has_the_sizes_of_the_import(sources, tmp_path, 
 @pytest.mark.parametrize(
     ("stripes", "said"), [(7, "stripes: contradicts"), (5, "cut the blocks"), (1, "router")]
 )
-def test_a_manifest_whose_stripes_cannot_be_is_refused(sources, tmp_path, stripes, said) -> None:
-    text = json.loads(import_file(Store(tmp_path), sources["Q4_0"], "m").to_json())
+def test_a_manifest_whose_stripes_cannot_be_is_refused(striped, stripes, said) -> None:
+    text = json.loads(striped("Q4_0")[0].to_json())
     text["shape"]["stripes"] = stripes
     with pytest.raises(BadModelFile, match=said):
         parse_manifest(json.dumps(text))

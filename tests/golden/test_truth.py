@@ -207,15 +207,8 @@ def test_logits_of_three_devices_are_those_of_one_bit_for_bit(model, decoder_of)
     together = decoder_of(dict(zip([ME, *NODES[1:]], whole.values(), strict=True)))
     assert together.plan == "1 graph, 30 cuts, 3 devices in step"
     assert np.array_equal(logits_of(together, tokens, range(64)), alone)
-
-
-@pytest.mark.slow
-def test_logits_with_split_layers_are_those_of_one_device_too(model, decoder_of) -> None:
-    tokens = model.text.encode(TEXT)[:64]
-    lots = model.manifest.demand().lots()
-    alone = logits_of(model, tokens, range(64))
-    apart = {
+    interleaved = {
         node: [lot for lot in lots if lot.expert % 3 == index]
-        for index, node in enumerate([ME, NODES[1], NODES[2]])
+        for index, node in enumerate([ME, *NODES[1:]])
     }
-    assert np.array_equal(logits_of(decoder_of(apart), tokens, range(64)), alone)
+    assert np.array_equal(logits_of(decoder_of(interleaved), tokens, range(64)), alone)

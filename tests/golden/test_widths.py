@@ -19,7 +19,6 @@ from coeld.planning.toml_file import shipped
 from coeld.store import tiles
 from coeld.store.store import Store
 from coeld.store.tile_formats import TILE_FORMATS
-from lab.engines.span_devices import A, B, C, D, Device, gathered
 from lab.models import memory_checkpoint
 from lab.models.importing import import_file
 from lab.models.memory_checkpoint import gguf_spelling
@@ -106,19 +105,12 @@ def test_the_import_and_the_plan_know_the_stored_sizes(model, source) -> None:
     assert (planned.experts, planned.expert_weights) == (demand.experts, demand.expert_weights)
 
 
-@pytest.mark.parametrize("nodes", [(A, B, C), (A, B, C, D)])
-def test_several_devices_give_the_bits_of_one(model, store, nodes) -> None:
+@pytest.mark.parametrize("ranks", [3, 4])
+def test_several_devices_give_the_bits_of_one(model, store, lead, ranks) -> None:
     manifest = model.manifest
     lots, experts = manifest.demand().lots(), manifest.shape.experts
-    devices = [
-        Device(manifest, store, node, [x for x in lots if x.expert * len(nodes) // experts == n])
-        for n, node in enumerate(nodes)
-    ]
-    try:
-        assert np.array_equal(logits(gathered(devices)[0].model), logits(model))
-    finally:
-        for device in devices:
-            device.close()
+    held = ([lot for lot in lots if lot.expert * ranks // experts == n] for n in range(ranks))
+    assert np.array_equal(logits(lead(manifest, store, held).model), logits(model))
 
 
 def test_onnx_runtime_computes_the_last_slice(model, store) -> None:
