@@ -4,9 +4,10 @@ import numpy as np
 import pytest
 
 from coeld.compression.attention import LENGTH_MARGIN, PAGE_PERCENTS, expert_loss, page_percent
+from lab.sizes import sized
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(5, 20)))
 def test_a_threshold_stays_within_what_is_allowed_and_wastes_little(seed: int) -> None:
     rng = np.random.default_rng(seed)
     noise, losses = rng.uniform(0, 0.004), 0.03 * (np.arange(91) / 100) ** rng.uniform(1, 2)

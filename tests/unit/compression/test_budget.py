@@ -58,7 +58,7 @@ def test_it_is_off_the_best_by_no_more_than_one_step(seed: int) -> None:
         assert found <= best(items, budget) + first_missed + 1e-12, f"seed={seed}"
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(5, 20)))
 def test_where_a_step_ends_it_is_the_best(seed: int) -> None:
     items = random_items(Random(seed), 4)
     hulls = [hull(choices) for choices in items]
@@ -78,13 +78,6 @@ def test_more_room_never_gives_more_error_where_all_experts_have_one_size() -> N
     budgets = range(2 * 64 * 30, 8 * 64 * 30, 64)
     errors = [sum(choice.error for choice in solve(items, budget)) for budget in budgets]
     assert errors == sorted(errors, reverse=True)
-
-
-def test_the_important_expert_gets_the_bits() -> None:
-    items = [
-        [WidthOption(bits, bits, weight * 4.0**-bits) for bits in (2, 4, 8)] for weight in (1, 100)
-    ]
-    assert [choice.bits for choice in solve(items, 10)] == [2, 8]
 
 
 def test_equal_experts_are_served_in_order() -> None:

@@ -7,6 +7,7 @@ import pytest
 
 from coeld.compression.depth import GROWTH, Levels, SchedulePlanner, Way
 from coeld.compression.rows import ROUNDING_MAX
+from lab.sizes import sized
 
 
 def planned(layers: range, top_k: int, kl_of, texts=(1,), ways=(Way.EXPERTS,)) -> SchedulePlanner:
@@ -28,7 +29,7 @@ def losses(sensitivities: np.ndarray, top_k: int, curve, factors=(1, 1, 1, 1)):
     return kl_of
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(sized(3, 10)))
 def test_no_schedule_with_as_few_experts_loses_less(seed: int) -> None:
     sensitivities = np.random.default_rng(seed).lognormal(-3, 1, 5)
     kl_of = losses(sensitivities, 4, lambda share: (GROWTH**share - 1) / (GROWTH - 1))
@@ -38,7 +39,7 @@ def test_no_schedule_with_as_few_experts_loses_less(seed: int) -> None:
     assert kl_of(found) == pytest.approx(min(map(kl_of, others))), f"{seed=}"
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(6, 20)))
 def test_budgets_hold_even_if_the_model_is_not_as_assumed(seed: int) -> None:
     rng = np.random.default_rng(seed)
     dense, layers, top_k = rng.integers(3), rng.integers(12, 60), int(rng.choice([2, 4, 8, 10]))

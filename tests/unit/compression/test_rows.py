@@ -20,6 +20,7 @@ from coeld.compression.rows import (
     relative_error,
 )
 from coeld.errors import FrameError
+from lab.sizes import sized
 
 SHAPES = [(1, 1), (1, 64), (3, 7), (5, 100), (2, 576), (17, 130), (4, 1024), (1, 4096)]
 LAN = LinkSpeed(0.0003, 125e6)
@@ -53,7 +54,7 @@ def errs_like_float16(x: np.ndarray, out: np.ndarray, error: float) -> bool:
 
 
 @pytest.mark.parametrize("codec", Codec)
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", range(sized(len(SHAPES), 16)))
 def test_error_and_size_are_those_that_were_said(codec: Codec, seed: int) -> None:
     x = rows_like_activations(seed, *SHAPES[seed % len(SHAPES)])
     before = x.copy()

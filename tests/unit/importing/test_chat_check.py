@@ -4,7 +4,6 @@ import json
 from pathlib import Path
 
 import pytest
-from huggingface_hub import constants
 
 from coeld.engine.serving.text.chat_template import rendered
 from coeld.engine.serving.text.tokenizer import ModelText
@@ -15,7 +14,6 @@ from coeld.store.chat_template import obstacle_of
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.wire.requests import GenerationRequest, Message
-from lab.daemons.hub_server import running_hub
 from lab.models.memory_checkpoint import MemoryCheckpoint
 from lab.models.rewriting import tensors_in
 from lab.models.tiny_checkpoints import write_folder
@@ -114,19 +112,16 @@ def test_a_template_beside_a_gguf_file_is_not_ignored_silently(add) -> None:
 
 @pytest.mark.parametrize("kind", ["folder", "hub"])
 def test_the_owners_template_replaces_one_that_is_refused(
-    store: Store, add, monkeypatch, capsys, kind: str
+    store: Store, hub, add, capsys, kind: str
 ) -> None:
-    with running_hub() as hub:
-        monkeypatch.setattr(constants, "ENDPOINT", hub.url)
-        monkeypatch.setattr(constants, "HF_HUB_CACHE", "cache")
-        if kind == "hub":
-            hub.repositories["org/m"], source = gguf_with("{% if %}").parent, "hf:org/m"
-        else:
-            source = write_folder(Path("folder"), "llama")
-            (source / "chat_template.jinja").write_bytes(b"\xff")
-        assert main(["model", "add", str(source)]) == 1
-        assert "chat" in capsys.readouterr().err
-        assert "warning" not in add(source, "--chat-template", "mine.txt")[0]
+    if kind == "hub":
+        hub.repositories["org/m"], source = gguf_with("{% if %}").parent, "hf:org/m"
+    else:
+        source = write_folder(Path("folder"), "llama")
+        (source / "chat_template.jinja").write_bytes(b"\xff")
+    assert main(["model", "add", str(source)]) == 1
+    assert "chat" in capsys.readouterr().err
+    assert "warning" not in add(source, "--chat-template", "mine.txt")[0]
     assert prompt(store) == "Grüße\nHi<|im_end|>"
 
 

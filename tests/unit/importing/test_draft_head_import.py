@@ -5,14 +5,12 @@ from pathlib import Path
 
 import gguf
 import pytest
-from huggingface_hub import constants
 from msgspec.structs import replace
 
 from coeld.errors import BadModelFile
 from coeld.store.manifest import parse_manifest
 from coeld.store.store import Store
 from coeld.ui.cli import main
-from lab.daemons.hub_server import running_hub
 from lab.models.hybrid_gguf import converted
 from lab.models.tiny_files import write_gguf
 
@@ -27,15 +25,12 @@ def add(store: Store, source: Path, *options: str) -> int:
     return main(["model", "add", str(source), "--name", "m", "--store", str(store.root), *options])
 
 
-def test_a_file_with_only_the_head_is_added_from_the_hub(tmp_path, monkeypatch) -> None:
-    store = Store(tmp_path / "store")
+def test_a_file_with_only_the_head_is_added_from_the_hub(hub, store, tmp_path) -> None:
     assert add(store, file_of(tmp_path / "bare.gguf", without=("blk.3.",))) == 0
     (folder := tmp_path / "repository/MTP").mkdir(parents=True)
     file_of(folder / "mtp-m.gguf", without=("blk.0.", "blk.1.", "blk.2."))
-    with running_hub() as hub:
-        hub.repositories["org/m-GGUF"] = folder.parent
-        monkeypatch.setattr(constants, "ENDPOINT", hub.url)
-        assert add(store, "hf:org/m-GGUF:mtp-m.gguf", "--draft-head") == 0
+    hub.repositories["org/m-GGUF"] = folder.parent
+    assert add(store, "hf:org/m-GGUF:mtp-m.gguf", "--draft-head") == 0
     assert store.manifest("m").draft_head
 
 
@@ -66,9 +61,9 @@ def test_a_head_that_is_added_later_is_the_same_and_keeps_the_hash(tmp_path, cap
         parse_manifest(json.dumps(damaged))
 
 
-def test_a_low_bit_head_raises_the_format_but_keeps_the_hash(tmp_path) -> None:
+def test_a_low_bit_head_raises_the_format_but_keeps_the_hash(store, tmp_path) -> None:
     """Older releases then say that another version has imported the model, not that it is bad."""
-    add(store := Store(tmp_path / "s"), file_of(tmp_path / "m.gguf"))
+    add(store, file_of(tmp_path / "m.gguf"))
     before = store.manifest("m")
     trunk = before.draft_head.trunk
     tensors = trunk.tensors | {"o.w": replace(trunk.tensors["o.w"], layout="Q2_0")}
@@ -78,16 +73,16 @@ def test_a_low_bit_head_raises_the_format_but_keeps_the_hash(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("missing", ["blk.3.nextn.hnorm", "blk.3.attn_k."])
-def test_a_model_with_a_damaged_head_is_installed_without_it(tmp_path, capsys, missing) -> None:
-    assert (
-        add(store := Store(tmp_path / "s"), file_of(tmp_path / "m.gguf", without=(missing,))) == 0
-    )
+def test_a_model_with_a_damaged_head_is_installed_without_it(
+    store, tmp_path, capsys, missing
+) -> None:
+    assert add(store, file_of(tmp_path / "m.gguf", without=(missing,))) == 0
     assert store.manifest("m").draft_head is None
     assert "without its draft head" in capsys.readouterr().err
 
 
-def test_a_head_takes_the_block_size_of_the_trunk_if_it_has_none(tmp_path) -> None:
+def test_a_head_takes_the_block_size_of_the_trunk_if_it_has_none(store, tmp_path) -> None:
     checkpoint, key = converted("qwen4_moe"), "qwen4exp.attention.compress_ratios"
     checkpoint.config[key] = [4] * (len(checkpoint.config[key]) - 1) + [0]
-    assert add(store := Store(tmp_path / "s"), write_gguf(tmp_path / "m.gguf", checkpoint)) == 0
+    assert add(store, write_gguf(tmp_path / "m.gguf", checkpoint)) == 0
     assert store.manifest("m").draft_head

@@ -2,12 +2,10 @@
 
 import json
 import shutil
-from collections.abc import Iterator
 from pathlib import Path
 
 import onnx
 import pytest
-from huggingface_hub import constants
 
 from coeld.engine.worker.encoder import Encoder
 from coeld.errors import BadChecksum, CoeldError
@@ -15,7 +13,7 @@ from coeld.importing.sources import download
 from coeld.store.encoders import Encoders
 from coeld.store.store import Store
 from coeld.ui.cli import parser_for
-from lab.daemons.hub_server import COMMIT, Hub, running_hub
+from lab.daemons.hub_server import COMMIT, Hub
 from lab.models.tiny_encoders import write_encoder, write_reranker
 from lab.models.tiny_gguf import write_tiny_llama
 
@@ -26,18 +24,10 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Store:
-    return Store(tmp_path / "store")
-
-
-@pytest.fixture
-def hub(folder: Path, tmp_path: Path, monkeypatch) -> Iterator[Hub]:
-    with running_hub() as hub:
-        hub.repositories = {"tiny/notes": folder}
-        monkeypatch.setattr(constants, "ENDPOINT", hub.url)
-        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-        monkeypatch.setattr(download, "READ_AHEAD_BYTES", 4096)
-        yield hub
+def hub(hub: Hub, folder: Path, monkeypatch) -> Hub:
+    hub.repositories = {"tiny/notes": folder}
+    monkeypatch.setattr(download, "READ_AHEAD_BYTES", 4096)
+    return hub
 
 
 def coeld(store: Store, *words: object) -> None:

@@ -29,7 +29,6 @@ from lab.models.tiny_checkpoints import FAMILIES, write_folder
 from lab.models.tiny_gguf import Type, write_tiny_llama
 from tests.reference import gguf_numpy
 
-Imported = tuple[Store, Manifest]
 FC = ("fc1", "fc2")
 ROOT = Path(__file__).parents[3]
 
@@ -51,11 +50,10 @@ def files_in(store: Store) -> set[str]:
 
 
 def test_three_bits_in_blocks_that_the_kernel_refuses_are_unsupported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(FAMILIES["mixtral"].config, "intermediate_size", 48)  # blocks of 16
     write_folder(tmp_path / "moe", "mixtral")
-    store = Store(tmp_path / "store")
     with pytest.raises(UnsupportedModel, match="--bits 8, 4 or 2"):
         import_file(store, tmp_path / "moe", "moe", precision=Precision(3))
     assert store.names() == []
@@ -63,10 +61,9 @@ def test_three_bits_in_blocks_that_the_kernel_refuses_are_unsupported(
 
 
 def test_each_expert_holds_its_neurons_of_the_feed_forward_block(
-    tmp_path: Path, tiny_gguf: Path
+    store: Store, tiny_gguf: Path
 ) -> None:
     """Up to smoothing, which scales input channels: of x by 1/a and of the neurons by 1/b."""
-    store = Store(tmp_path)
     manifest = import_file(store, tiny_gguf, "tiny", precision=Precision(8))
     tensors = gguf_numpy.load(tiny_gguf).tensors
     width = manifest.shape.expert_width
@@ -92,23 +89,20 @@ def test_each_expert_holds_its_neurons_of_the_feed_forward_block(
                 assert np.abs(found - scaled).max() <= np.abs(scaled).max() / 254 * 1.001
 
 
-def test_the_manifest_says_where_the_model_came_from(imported: Imported) -> None:
-    assert (imported[1].source, imported[1].licence) == ("tiny.gguf", "apache-2.0")
+def test_the_manifest_says_where_the_model_came_from(tiny: Manifest) -> None:
+    assert (tiny.source, tiny.licence) == ("tiny.gguf", "apache-2.0")
 
 
-def test_the_same_file_gives_the_same_hash(
-    imported: Imported, tiny_gguf: Path, tmp_path: Path
-) -> None:
+def test_the_same_file_gives_the_same_hash(tiny: Manifest, tiny_gguf: Path, tmp_path: Path) -> None:
     checkpoint = GgufFile(tiny_gguf)
     checkpoint.source, checkpoint.licence = "somewhere else", "another spelling"
     again = import_checkpoint(Store(tmp_path / "s"), checkpoint, "twin", quiet)
-    assert again.hash == imported[1].hash
+    assert again.hash == tiny.hash
     assert (again.source, again.licence) == ("somewhere else", "another spelling")
 
 
-def test_an_untied_model_gets_an_embedding_of_its_own(tmp_path: Path) -> None:
+def test_an_untied_model_gets_an_embedding_of_its_own(store: Store, tmp_path: Path) -> None:
     path = write_tiny_llama(tmp_path / "m.gguf", layers=1, tied=False)
-    store = Store(tmp_path / "s")
     manifest = import_file(store, path, "untied", precision=Precision(8))
     tensors = gguf_numpy.load(path).tensors
     views = store.tensors(manifest.embedding)
@@ -129,16 +123,15 @@ def test_progress_rises_from_nothing_to_everything(tiny_gguf: Path, tmp_path: Pa
     assert done[-1] == seen[-1][1] == tiny_gguf.stat().st_size
 
 
-def test_nothing_but_model_order_and_lock_is_left(imported: Imported) -> None:
-    store, manifest = imported
-    blobs = {f"blobs/{ref.sha256}" for ref in manifest.blobs()}
+def test_nothing_but_model_order_and_lock_is_left(tiny: Manifest, tiny_store: Store) -> None:
+    blobs = {f"blobs/{ref.sha256}" for ref in tiny.blobs()}
     small = {"lock", "order", "order.spare", "models/tiny.json", "models/tiny.json.spare"}
-    assert files_in(store) == blobs | small
+    assert files_in(tiny_store) == blobs | small
 
 
-def test_a_name_that_is_taken_is_refused(imported: Imported, tiny_gguf: Path) -> None:
+def test_a_name_that_is_taken_is_refused(tiny_store: Store, tiny_gguf: Path) -> None:
     with pytest.raises(ModelError, match="installed already"):
-        import_file(imported[0], tiny_gguf, "tiny")
+        import_file(tiny_store, tiny_gguf, "tiny")
 
 
 def test_a_file_that_is_not_there_is_said_plainly(tmp_path: Path) -> None:
@@ -153,12 +146,11 @@ def test_another_architecture_is_unsupported(tmp_path: Path) -> None:
         import_file(Store(tmp_path / "s"), path, "x")
 
 
-def test_a_bad_weight_in_the_last_layer_leaves_no_model(tmp_path: Path) -> None:
+def test_a_bad_weight_in_the_last_layer_leaves_no_model(store: Store, tmp_path: Path) -> None:
     path = write_tiny_llama(tmp_path / "m.gguf", layers=3)
     data = bytearray(path.read_bytes())
     data[len(data) - 340 : len(data) - 338] = b"\x00\x7c"  # an infinite scale
     path.write_bytes(data)
-    store = Store(tmp_path / "s")
     with pytest.raises(BadModelFile, match=r"blk\.2\.ffn_down"):
         import_file(store, path, "x")
     assert store.names() == []
@@ -189,10 +181,9 @@ import_file(Store(Path(sys.argv[1])), Path(sys.argv[2]), "x", stop_at_layer_3)
     [(signal.SIGINT, Type.F16), (signal.SIGTERM, Type.Q8_0), (signal.SIGKILL, Type.F16)],
 )
 def test_an_interrupted_import_goes_on_and_ends_with_the_same_hash(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stop: signal.Signals, kind: Type
+    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stop: signal.Signals, kind: Type
 ) -> None:
     path = write_tiny_llama(tmp_path / "m.gguf", layers=6, kind=kind)
-    store = Store(tmp_path / "s")
     child = subprocess.Popen(
         [sys.executable, "-c", CHILD, str(store.root), str(path)],
         stdout=subprocess.PIPE,
@@ -229,26 +220,22 @@ def interrupt_import(store: Store, path: Path, **options: Any) -> None:
         import_file(store, path, "tiny", stop, **options)
 
 
-def test_a_damaged_journal_only_costs_time(
-    imported: Imported, tiny_gguf: Path, tmp_path: Path
-) -> None:
-    store = Store(tmp_path / "s")
+def test_a_damaged_journal_only_costs_time(tiny: Manifest, tiny_gguf: Path, store: Store) -> None:
     interrupt_import(store, tiny_gguf)
     (journal,) = store.partial.iterdir()
     journal.write_bytes(journal.read_bytes()[:-20] + b'\n\xff\n[]\n{"part": 1, "refs": 2}\n')
-    assert import_file(store, tiny_gguf, "tiny").hash == imported[1].hash
+    assert import_file(store, tiny_gguf, "tiny").hash == tiny.hash
 
 
 def test_finished_parts_whose_blobs_vanished_are_made_again(
-    imported: Imported, tiny_gguf: Path, tmp_path: Path
+    tiny: Manifest, tiny_gguf: Path, store: Store
 ) -> None:
-    store = Store(tmp_path / "s")
     interrupt_import(store, tiny_gguf)
     for blob in (store.root / "blobs").iterdir():
         blob.unlink()
     again = import_file(store, tiny_gguf, "tiny")
     store.verify(again.blobs())
-    assert again.hash == imported[1].hash
+    assert again.hash == tiny.hash
 
 
 # Full disk
@@ -277,7 +264,7 @@ def test_a_disk_that_is_too_small_is_known_before_the_start(
 
 
 def test_a_disk_that_fills_up_during_the_import_leaves_no_model_and_can_go_on(
-    tmp_path: Path, small_disk: Path, imported: Imported, tiny_gguf: Path
+    tmp_path: Path, small_disk: Path, tiny: Manifest, tiny_gguf: Path
 ) -> None:
     store = Store(small_disk / "s")
     ballast = small_disk / "ballast"
@@ -294,12 +281,11 @@ def test_a_disk_that_fills_up_during_the_import_leaves_no_model_and_can_go_on(
     assert list(store.partial.glob("*.tmp")) == []
     ballast.write_bytes(b"")
     ballast.unlink()
-    assert import_file(store, tiny_gguf, "tiny").hash == imported[1].hash
+    assert import_file(store, tiny_gguf, "tiny").hash == tiny.hash
 
 
-def test_a_file_size_limit_is_a_full_disk_too(tmp_path: Path) -> None:
+def test_a_file_size_limit_is_a_full_disk_too(store: Store, tmp_path: Path) -> None:
     path = write_tiny_llama(tmp_path / "m.gguf", layers=1)
-    store = Store(tmp_path / "s")
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (4096, hard))
     try:
@@ -311,8 +297,7 @@ def test_a_file_size_limit_is_a_full_disk_too(tmp_path: Path) -> None:
     assert list(store.partial.glob("*.tmp")) == []
 
 
-def test_other_trouble_with_the_disk_is_not_called_full(tmp_path: Path) -> None:
-    store = Store(tmp_path / "s")
+def test_other_trouble_with_the_disk_is_not_called_full(store: Store) -> None:
     with store.lock():
         store.partial.rmdir()
         with pytest.raises(OSError, match="No such file") as caught:
@@ -367,19 +352,17 @@ def test_each_expert_may_have_a_width_of_its_own(name: str, tmp_path: Path) -> N
 
 
 def test_another_precision_is_another_model_and_continues_no_import_of_this(
-    imported: Imported, tiny_gguf: Path, tmp_path: Path
+    tiny: Manifest, tiny_gguf: Path, store: Store
 ) -> None:
-    store = Store(tmp_path / "s")
     interrupt_import(store, tiny_gguf, precision=Precision(4))
-    assert import_file(store, tiny_gguf, "tiny").hash == imported[1].hash
-    assert import_file(store, tiny_gguf, "four", precision=Precision(4)).hash != imported[1].hash
+    assert import_file(store, tiny_gguf, "tiny").hash == tiny.hash
+    assert import_file(store, tiny_gguf, "four", precision=Precision(4)).hash != tiny.hash
 
 
 def test_smoothing_reads_the_vocabularys_text_and_changes_routed_models_too(
-    imported: Imported, tmp_path: Path
+    tiny: Manifest, tiny_store: Store, tmp_path: Path
 ) -> None:
-    store, tiny = imported
-    words = Vocabulary(store.blob_path(tiny.tokenizer).read_bytes(), None, (), False, None)
+    words = Vocabulary(tiny_store.blob_path(tiny.tokenizer).read_bytes(), None, (), False, None)
     checkpoint = huggingface("qwen2_moe")
     rough = import_checkpoint(Store(tmp_path / "a"), checkpoint, "m", quiet)
     checkpoint.words = words

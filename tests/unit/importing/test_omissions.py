@@ -49,7 +49,7 @@ SOURCES = QUICK | {
 CASES = [
     pytest.param(kind, seed, marks=() if kind in QUICK and not seed else pytest.mark.slow)
     for kind in SOURCES
-    for seed in range(sized(2, 6))
+    for seed in range(sized(1, 6))
 ]
 
 

@@ -183,15 +183,11 @@ def test_a_small_file_is_installed_by_name_and_runs(
     ("words", "bits"), [([], 4), pytest.param(["--bits", "8"], 8, marks=pytest.mark.slow)]
 )
 def test_an_unpinned_entry_is_resolved_and_gets_its_width(
-    tmp_path, monkeypatch, words, bits
+    hub, store, tmp_path, words, bits
 ) -> None:
-    name, store = "minicpm5-15b-a2.5b", Store(tmp_path / "store")
-    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-    with hub_server.running_hub() as hub:
-        folder = write_hybrid(tmp_path / "repository", "minicpm5_moe")
-        hub.repositories["openbmb/MiniCPM5-15B-A2.5B"] = folder
-        monkeypatch.setattr(constants, "ENDPOINT", hub.url)
-        assert main(["model", "add", name, *words, "--store", str(store.root)]) == 0
+    name, folder = "minicpm5-15b-a2.5b", write_hybrid(tmp_path / "repository", "minicpm5_moe")
+    hub.repositories["openbmb/MiniCPM5-15B-A2.5B"] = folder
+    assert main(["model", "add", name, *words, "--store", str(store.root)]) == 0
     manifest = store.manifest(name)
     assert manifest.source.endswith(f"@{hub_server.COMMIT}")
     expert = manifest.experts[-1][0]

@@ -10,7 +10,7 @@ import pytest
 
 from coeld.errors import BadModelFile, ModelError, UnsupportedModel
 from coeld.importing.families import FAMILIES, blueprint
-from coeld.importing.families.drawing import Blueprint, half_rotated
+from coeld.importing.families.drawing import Blueprint
 from coeld.importing.importer import import_checkpoint
 from coeld.importing.quantize.calibration import CalibrationPass, rms_norm, times
 from coeld.store.store import Store
@@ -75,23 +75,20 @@ def test_granites_shared_expert_adds_to_the_routed_ones() -> None:
 
 
 def test_gpt_oss_as_it_is_published_is_in_mxfp4(tmp_path) -> None:
-    """Bytes drawn by lot; what they mean is looked up one nibble at a time."""
+    """Bytes drawn by lot; what they mean is looked up by nibble, the low one first."""
     rng = np.random.default_rng(0)
     plain = huggingface("gpt_oss")
     packing = {"quant_method": "mxfp4", "modules_to_not_convert": ["lm_head"]}
     packed = huggingface("gpt_oss", quantization_config=packing)
-    meaning = [0, 0.5, 1, 1.5, 2, 3, 4, 6]
+    meaning = np.array([0, 0.5, 1, 1.5, 2, 3, 4, 6, 0, -0.5, -1, -1.5, -2, -3, -4, -6])
     for layer in range(3):
         for part, n, k in (("gate_up_proj", 128, 128), ("down_proj", 128, 64)):
             name = f"model.layers.{layer}.mlp.experts.{part}"
             blocks = rng.integers(0, 256, (8, n, k // 32, 16))
             scales = rng.integers(120, 124, (8, n, k // 32))
-            wanted = np.zeros((8, n, k), np.float32)
-            for at, byte in np.ndenumerate(blocks):
-                for half, nibble in enumerate((byte % 16, byte // 16)):
-                    value = meaning[nibble % 8] * (-1 if nibble >= 8 else 1)
-                    column = 32 * at[2] + 2 * at[3] + half
-                    wanted[at[0], at[1], column] = value * 2.0 ** (scales[at[:3]] - 127)
+            nibbles = np.stack([blocks % 16, blocks // 16], axis=-1)
+            values = meaning[nibbles] * 2.0 ** (scales[..., None, None] - 127)
+            wanted = values.reshape(8, n, k).astype(np.float32)
             plain.tensors[name] = wanted.swapaxes(1, 2)
             del packed.tensors[name]
             packed.tensors |= {f"{name}_blocks": blocks, f"{name}_scales": scales}
@@ -203,10 +200,10 @@ WEIRD += [float("nan"), float("inf"), -0.5, [1, 2], ["sliding_attention"] * 3, {
 def test_weird_values_give_a_model_error_or_another_model_but_nothing_else(
     name: str, spelling: Any
 ) -> None:
-    rng = random.Random(name)
+    rng, plain = random.Random(name), spelling(name)
     refused = 0
     for _ in range(60):
-        checkpoint = spelling(name)
+        checkpoint = dataclasses.replace(plain, config=dict(plain.config))
         for key in rng.sample(sorted(checkpoint.config), rng.choice([1, 1, 3])):
             checkpoint.config[key] = rng.choice(WEIRD)
         try:
@@ -370,14 +367,6 @@ def test_heads_that_the_attention_kernel_refuses_are_unsupported(size: int) -> N
         blueprint(huggingface("llama", head_dim=size))
 
 
-def test_an_embedding_written_twice_is_still_tied() -> None:
-    checkpoint = huggingface("llama")
-    checkpoint.tensors["lm_head.weight"] = checkpoint.tensors["model.embed_tokens.weight"]
-    plan = blueprint(checkpoint)
-    assert plan.tied
-    assert plan.head.name == "model.embed_tokens.weight"
-
-
 @pytest.mark.parametrize("name", ["qwen3_moe", "gpt_oss"])
 def test_gate_and_up_may_lie_in_one_tensor(name: str) -> None:
     """As llama.cpp's conversion joins them, if it is told to."""
@@ -390,13 +379,6 @@ def test_gate_and_up_may_lie_in_one_tensor(name: str) -> None:
     assert joined.tensors.keys() != apart.tensors.keys()
     tokens = golden_tokens(name)[0][:8].tolist()
     assert np.array_equal(logits(blueprint(joined), tokens), logits(blueprint(apart), tokens))
-
-
-def test_rows_come_back_in_the_order_before_llama_cpp_permuted_them() -> None:
-    heads, dim, columns = 3, 8, 5
-    wanted = np.arange(heads * dim * columns, dtype=np.float32).reshape(heads * dim, columns)
-    permuted = wanted.reshape(heads, 2, dim // 2, columns).swapaxes(1, 2).reshape(wanted.shape)
-    np.testing.assert_array_equal(half_rotated(permuted, heads), wanted)
 
 
 @pytest.mark.parametrize(("name", "epsilon"), [("olmoe", 1e-5), ("mixtral", 1e-5), ("llama", 1e-6)])

@@ -1,7 +1,7 @@
 """Rotary frequencies against the formulas written out one number at a time."""
 
 from dataclasses import replace
-from math import ceil, cos, floor, log, pi, sin
+from math import ceil, floor, log, pi
 from typing import Any
 
 import numpy as np
@@ -119,8 +119,6 @@ def test_a_gguf_file_says_whether_yarn_is_truncated(truncate: bool) -> None:
 def test_frequencies_are_float32_so_that_no_last_bit_reaches_the_hash() -> None:
     rope = huggingface(rope_theta=12345.678)
     assert all(value == float(np.float32(value)) for value in rope.inverse_frequencies)
-    turned = [cos(value) ** 2 + sin(value) ** 2 for value in rope.inverse_frequencies]
-    np.testing.assert_allclose(turned, 1)
 
 
 @pytest.mark.parametrize(

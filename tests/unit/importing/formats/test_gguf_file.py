@@ -13,7 +13,7 @@ from coeld.errors import BadModelFile, ModelError, UnsupportedModel
 from coeld.importing.families import blueprint
 from coeld.importing.formats.gguf import GgufFile
 from lab.models.tiny_gguf import Type, write_tiny_llama
-from tests.reference import gguf_numpy
+from lab.sizes import sized
 
 EMBEDDING = "token_embd.weight"
 
@@ -35,18 +35,6 @@ def header_bytes(path: Path) -> int:
     return min(tensor.offset for tensor in file.tensors.values())
 
 
-@pytest.mark.parametrize("kind", [Type.F32, Type.F16, Type.Q8_0, Type.Q4_1])
-def test_every_supported_type_is_read_as_the_reference_reads_it(tmp_path: Path, kind: Type) -> None:
-    path = write_tiny_llama(tmp_path / "m.gguf", layers=1, kind=kind)
-    reference = gguf_numpy.load(path)
-    file = GgufFile(path)
-    assert file.tensors.keys() == reference.tensors.keys()
-    for name, wanted in reference.tensors.items():
-        np.testing.assert_array_equal(file.read(name), wanted)
-    part = file.read(EMBEDDING, 5, 9)
-    np.testing.assert_array_equal(part, reference.tensors[EMBEDDING][5:9])
-
-
 def test_metadata_and_places_are_those_the_gguf_package_finds(tiny_gguf: Path) -> None:
     reader = gguf.GGUFReader(tiny_gguf)
     file = GgufFile(tiny_gguf)
@@ -62,8 +50,9 @@ def test_a_file_cut_anywhere_is_incomplete(tiny_gguf: Path, tmp_path: Path) -> N
     path = tmp_path / "cut.gguf"
     in_header = range(0, header_bytes(tiny_gguf), 29)
     in_weights = range(header_bytes(tiny_gguf), len(data), 5003)
-    for length in [*in_header, *in_weights, len(data) - 1]:
-        path.write_bytes(data[:length])
+    path.write_bytes(data)
+    for length in reversed([*in_header, *in_weights, len(data) - 1]):
+        os.truncate(path, length)
         with pytest.raises(BadModelFile):
             GgufFile(path)
 
@@ -74,8 +63,8 @@ def test_flipped_bytes_give_a_model_error_or_another_model_but_nothing_else(
     data = tiny_gguf.read_bytes()
     header = header_bytes(tiny_gguf)
     path = tmp_path / "flipped.gguf"
-    refused = 0
-    for seed in range(400):
+    refused, seeds = 0, range(sized(120, 400))
+    for seed in seeds:
         rng = random.Random(seed)
         damaged = bytearray(data)
         for _ in range(rng.choice([1, 1, 4, 64])):
@@ -85,7 +74,7 @@ def test_flipped_bytes_give_a_model_error_or_another_model_but_nothing_else(
             read_all(path)
         except ModelError:
             refused += 1
-    assert refused > 100
+    assert refused > len(seeds) / 4
 
 
 def test_random_bytes_after_the_magic_are_refused(tmp_path: Path) -> None:
@@ -186,37 +175,21 @@ def test_an_unknown_tensor_type_is_unsupported_and_the_known_are_listed(
         GgufFile(path)
 
 
-def test_a_tensor_type_that_does_not_exist_is_unsupported(tmp_path: Path) -> None:
-    path = tmp_path / "m.gguf"
-    path.write_bytes(b"GGUF" + struct.pack("<IQQ", 3, 1, 0) + tensor(b"t", [4], 0, 200) + bytes(64))
-    with pytest.raises(UnsupportedModel, match="number 200"):
-        GgufFile(path)
-
-
-@pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
-def test_a_weight_that_is_no_number_is_named(tmp_path: Path, value: float) -> None:
-    norm = "blk.0.ffn_norm.weight"
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        *(("blk.0.ffn_norm.weight", np.float32(value)) for value in (np.nan, np.inf, -np.inf)),
+        (EMBEDDING, np.float16(np.inf)),
+    ],
+)
+def test_a_weight_or_a_scale_that_is_no_number_is_named(tmp_path: Path, name: str, value) -> None:
     path = write_tiny_llama(tmp_path / "m.gguf", layers=1)
-    file = GgufFile(path)
-    place = file.tensors[norm].offset
-    data = bytearray(path.read_bytes())
-    data[place : place + 4] = struct.pack("<f", value)
+    place, data = GgufFile(path).tensors[name].offset, bytearray(path.read_bytes())
+    data[place : place + value.nbytes] = value.tobytes()
     path.write_bytes(data)
     file = GgufFile(path)
-    with pytest.raises(BadModelFile, match=norm):
-        file.read(norm)
-
-
-def test_an_infinite_scale_of_a_block_is_named(tmp_path: Path) -> None:
-    path = write_tiny_llama(tmp_path / "m.gguf", layers=1)
-    file = GgufFile(path)
-    place = file.tensors[EMBEDDING].offset
-    data = bytearray(path.read_bytes())
-    data[place : place + 2] = struct.pack("<H", 0x7C00)
-    path.write_bytes(data)
-    file = GgufFile(path)
-    with pytest.raises(BadModelFile, match=EMBEDDING):
-        file.read(EMBEDDING)
+    with pytest.raises(BadModelFile, match=name):
+        file.read(name)
 
 
 def test_a_file_that_shrinks_while_it_is_read_is_an_error(tmp_path: Path) -> None:

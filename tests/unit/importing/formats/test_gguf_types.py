@@ -14,6 +14,7 @@ from coeld.importing.families import blueprint
 from coeld.importing.formats.gguf import SUPPORTED_TYPES, GgufFile
 from lab.models.memory_checkpoint import gguf_spelling
 from lab.models.tiny_files import Type, write_gguf
+from lab.sizes import sized
 from tests.reference.ggml_blocks import BLOCKS, random_block
 
 
@@ -47,7 +48,7 @@ def test_every_type_that_the_gguf_package_decodes_is_read(tmp_path: Path, kind: 
 def test_each_type_stands_for_what_the_spec_says(tmp_path: Path, kind: str) -> None:
     weights, size, decode = BLOCKS[kind]
     assert gguf.GGML_QUANT_SIZES[Type[kind]] == (weights, size)
-    for seed in range(8):
+    for seed in range(sized(3, 8)):
         rng, shape = Random(f"{kind}/{seed}"), (3, 2, 256)
         blocks = [random_block(kind, rng) for _ in range(3 * 2 * 256 // weights)]
         slow = np.array([value for block in blocks for value in decode(block)]).reshape(shape)

@@ -32,9 +32,9 @@ MATRIX = np.arange(12, dtype=np.float32).reshape(3, 4)
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def folder(tmp_path: Path, copy_family) -> Path:
     """mixtral: three shards of BF16."""
-    return write_folder(tmp_path / "m", "mixtral")
+    return copy_family(tmp_path / "m", "mixtral")
 
 
 def small(folder: Path, **tensors: tuple[str, np.ndarray]) -> Path:
@@ -75,9 +75,8 @@ def test_all_rows_are_read_in_each_type_whole_and_in_parts(tmp_path: Path, name:
     assert found.bytes == sum(f.stat().st_size for f in found.folder.glob("*.safetensors"))
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_every_finite_bfloat16_and_float16_is_what_it_stands_for(tmp_path: Path, seed: int) -> None:
-    bits = np.random.default_rng(seed).integers(0, 1 << 16, 4096, np.uint16)
+def test_every_finite_bfloat16_and_float16_is_what_it_stands_for(tmp_path: Path) -> None:
+    bits = np.arange(1 << 16).astype(np.uint16)
     sign, exponent, fraction = bits >> 15, (bits >> 7) & 0xFF, bits & 0x7F
     finite = exponent != 0xFF
     power = np.where(exponent == 0, -126, exponent.astype(int) - 127)
@@ -127,16 +126,11 @@ def test_a_weight_that_is_no_number_is_named(
 
 
 def test_the_fingerprint_is_of_everything_an_import_depends_on(folder: Path) -> None:
-    seen = set()
-    for name in (None, "config.json", "tokenizer.json", "model-00002-of-00003.safetensors"):
-        if name:
-            data = bytearray((folder / name).read_bytes())
-            data[-2:] = b" \n" if name.endswith("json") else b"\x01\x01"
-            (folder / name).write_bytes(data if name.endswith("rs") else data.rstrip() + b"}")
-            if name.endswith("json"):
-                (folder / name).write_bytes((folder / name).read_bytes() + b"\n")
-        found = HfFolder(folder)
-        seen.add(found.fingerprint())
+    seen = {HfFolder(folder).fingerprint()}
+    for name in "config.json", "tokenizer.json", "model-00002-of-00003.safetensors":
+        data = (folder / name).read_bytes()
+        (folder / name).write_bytes(data + b"\n" if name.endswith("json") else data[:-2] + b"\1\1")
+        seen.add(HfFolder(folder).fingerprint())
     assert len(seen) == 4
 
 
@@ -185,16 +179,12 @@ def test_an_index_that_points_elsewhere_is_refused(folder: Path, place: str) -> 
     bad(folder, "points out of the folder")
 
 
-@pytest.mark.parametrize("name", ["config.json", "model-00001-of-00003.safetensors", INDEX])
+@pytest.mark.parametrize(
+    "name", ["config.json", "model-00001-of-00003.safetensors", INDEX, "chat_template.jinja"]
+)
 def test_a_link_out_of_the_folder_is_refused(folder: Path, name: str) -> None:
     (folder / name).rename(folder.parent / "elsewhere")
     (folder / name).symlink_to(folder.parent / "elsewhere")
-    bad(folder, "points out of the folder")
-
-
-def test_a_tokenizer_that_is_a_link_out_of_the_folder_is_refused(folder: Path) -> None:
-    (folder / "chat_template.jinja").unlink()
-    (folder / "chat_template.jinja").symlink_to("/etc/hostname")
     bad(folder, "points out of the folder")
 
 

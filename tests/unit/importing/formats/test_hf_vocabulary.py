@@ -10,13 +10,13 @@ from tokenizers import Tokenizer
 from coeld.errors import BadModelFile, ModelError, UnsupportedModel
 from coeld.importing.formats.hf_folder import HfFolder
 from coeld.importing.formats.vocabulary import Vocabulary
-from lab.models.tiny_checkpoints import VOCAB, write_folder
+from lab.models.tiny_checkpoints import VOCAB
 from lab.models.tiny_gguf import CHAT_TEMPLATE
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    return write_folder(tmp_path / "m", "olmoe")
+def folder(tmp_path: Path, copy_family) -> Path:
+    return copy_family(tmp_path / "m", "olmoe")
 
 
 def change(folder: Path, file: str, **values: Any) -> None:

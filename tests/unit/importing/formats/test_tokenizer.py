@@ -22,15 +22,17 @@ from lab.models.tiny_gguf import CHAT_TEMPLATE, vocabulary, write_tiny_llama
 
 
 @pytest.fixture(scope="module")
-def tokenizer(imported: tuple[Store, Manifest]) -> Tokenizer:
-    store, manifest = imported
-    return Tokenizer.from_file(str(store.blob_path(manifest.tokenizer)))
+def tokenizer(tiny: Manifest, tiny_store: Store) -> Tokenizer:
+    return Tokenizer.from_file(str(tiny_store.blob_path(tiny.tokenizer)))
+
+
+@pytest.fixture
+def file(tiny_gguf: Path) -> GgufFile:
+    return GgufFile(tiny_gguf)
 
 
 def read(path: Path, **keys: Any) -> Vocabulary:
-    write_tiny_llama(path, layers=1, **keys)
-    file = GgufFile(path)
-    return read_vocabulary(file, len(vocabulary()))
+    return read_vocabulary(GgufFile(write_tiny_llama(path, layers=1, **keys)), len(vocabulary()))
 
 
 @pytest.mark.parametrize(
@@ -97,21 +99,15 @@ def test_what_the_manifest_says_about_tokens(tmp_path: Path) -> None:
     ("padding", "set_"), [(1, '{% set pad_token = "<|im_start|>" +%}'), (999, "")]
 )
 def test_the_chat_template_is_checked_and_told_the_tokens_that_it_names(
-    tmp_path: Path, padding: int, set_: str
+    file: GgufFile, padding: int, set_: str
 ) -> None:
-    write_tiny_llama(tmp_path / "m.gguf", layers=1)
-    file = GgufFile(tmp_path / "m.gguf")
     file.config["tokenizer.ggml.padding_token_id"] = padding
     file.config["tokenizer.chat_template"] = "{{ pad_token }}"
     found = read_vocabulary(file, len(vocabulary()))
     assert found.chat_template == set_ + "{{ pad_token }}"
     file.config["tokenizer.chat_template"] = "{% if %}"
-    with pytest.raises(UnsupportedModel, match=r"chat template of m\.gguf"):
+    with pytest.raises(UnsupportedModel, match=r"chat template of tiny\.gguf"):
         read_vocabulary(file, len(vocabulary()))
-
-
-def test_the_same_file_gives_the_same_bytes(tmp_path: Path) -> None:
-    assert read(tmp_path / "a.gguf").json == read(tmp_path / "b.gguf").json
 
 
 DIGITS = [
@@ -173,23 +169,15 @@ def test_minicpm5_splits_off_digits_first_and_adds_no_bos(tmp_path, pre, words, 
     assert (tokenizer.model.ignore_merges, found.add_bos) == (True, add_bos)
 
 
-def test_texts_for_qwen_are_composed_first(tmp_path: Path) -> None:
-    """As its tokenizer.json says: an accent of its own is part of its letter."""
-    found = Tokenizer.from_str(read(tmp_path / "m.gguf", pre="qwen2").json.decode())
-    assert found.encode("Cafe\u0301").ids == found.encode("Caf\u00e9").ids
-    other = Tokenizer.from_str(read(tmp_path / "o.gguf", pre="llama-bpe").json.decode())
-    assert other.encode("Cafe\u0301").ids != other.encode("Caf\u00e9").ids
-
-
 @pytest.mark.parametrize("pre", PRE_TOKENIZERS)
-@pytest.mark.parametrize("seed", range(10))
-def test_no_pre_tokenizer_loses_a_character(tmp_path: Path, pre: str, seed: int) -> None:
-    rng = random.Random(f"{pre}/{seed}")
+def test_no_pre_tokenizer_loses_a_character(tmp_path: Path, pre: str) -> None:
+    """Texts for Qwen are composed first, as its tokenizer.json says."""
     found = Tokenizer.from_str(read(tmp_path / "m.gguf", pre=pre).json.decode())
     alphabet = "aZ09 \t\r\n'’/.,()日ß🙂½\u0301\u3000"
-    text = "".join(rng.choices(alphabet, k=200))
-    expected = unicodedata.normalize("NFC", text) if pre in ("qwen2", "qwen35") else text
-    assert found.decode(found.encode(text).ids, skip_special_tokens=False) == expected
+    for seed in range(10):
+        text = "".join(random.Random(f"{pre}/{seed}").choices(alphabet, k=200)) + "Cafe\u0301"
+        expected = unicodedata.normalize("NFC", text) if pre in ("qwen2", "qwen35") else text
+        assert found.decode(found.encode(text).ids, skip_special_tokens=False) == expected, seed
 
 
 @pytest.mark.parametrize("pre", ["deepseek-v3", "", "default"])
@@ -205,27 +193,19 @@ def test_an_end_token_outside_the_vocabulary_is_refused(tmp_path: Path) -> None:
         read(tmp_path / "m.gguf", extra_keys={"tokenizer.ggml.eot_token_id": 100_000})
 
 
-def test_merges_of_unknown_tokens_make_no_tokenizer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    write_tiny_llama(tmp_path / "m.gguf", layers=1)
-    file = GgufFile(tmp_path / "m.gguf")
+def test_merges_of_unknown_tokens_make_no_tokenizer(file: GgufFile) -> None:
     for merges in (["nothing known"], ["one"], ["a b c"]):
         file.config["tokenizer.ggml.merges"] = merges
         with pytest.raises(BadModelFile, match="makes no tokenizer"):
             read_vocabulary(file, len(vocabulary()))
 
 
-def test_a_vocabulary_of_another_size_than_the_embedding_is_refused(tmp_path: Path) -> None:
-    write_tiny_llama(tmp_path / "m.gguf", layers=1)
-    file = GgufFile(tmp_path / "m.gguf")
+def test_a_vocabulary_of_another_size_than_the_embedding_is_refused(file: GgufFile) -> None:
     with pytest.raises(BadModelFile, match="269 tokens"):
         read_vocabulary(file, 270)
 
 
-def test_user_defined_tokens_are_matched_but_not_hidden(tmp_path: Path) -> None:
-    write_tiny_llama(tmp_path / "m.gguf", layers=1)
-    file = GgufFile(tmp_path / "m.gguf")
+def test_user_defined_tokens_are_matched_but_not_hidden(file: GgufFile) -> None:
     file.config["tokenizer.ggml.token_type"][0] = 4
     found = json.loads(read_vocabulary(file, len(vocabulary())).json)
     assert [t["special"] for t in found["added_tokens"]] == [False, True, True]

@@ -3,6 +3,7 @@
 import io
 import json
 import random
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -26,6 +27,7 @@ VOCAB = 900
 NORMAL, UNKNOWN, CONTROL, BYTE = 1, 2, 3, 6
 
 
+@cache
 def train(prefix: bool) -> sentencepiece.SentencePieceProcessor:
     """As Llama's: byte pairs, bytes for unknown characters, text not normalised."""
     model = io.BytesIO()
@@ -67,7 +69,7 @@ def as_gguf(model: sentencepiece.SentencePieceProcessor, **changes: Any) -> Any:
 
 @pytest.fixture(scope="module", params=[True, False], ids=["prefix", "bare"])
 def both(request) -> tuple[sentencepiece.SentencePieceProcessor, Tokenizer]:
-    model = train(request.param)
+    model = train(prefix=request.param)
     found = read_vocabulary(as_gguf(model, add_space_prefix=request.param), VOCAB)
     return model, Tokenizer.from_str(found.json.decode())
 
@@ -90,20 +92,13 @@ def texts(seed: int) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", range(sized(10, 50)))
-def test_texts_become_the_tokens_that_sentencepiece_finds(both, seed: int) -> None:
+def test_texts_become_the_tokens_of_sentencepiece_and_then_the_text_again(both, seed: int) -> None:
     model, tokenizer = both
     for text in texts(seed):
         if "\u2581" in text:
             continue
-        found = tokenizer.encode(text, add_special_tokens=False).ids
-        assert found == model.encode(text), f"seed={seed} {text!r}"
-
-
-@pytest.mark.parametrize("seed", range(10))
-def test_tokens_become_the_text_again_also_one_by_one(both, seed: int) -> None:
-    _model, tokenizer = both
-    for text in texts(seed):
         ids = tokenizer.encode(text, add_special_tokens=False).ids
+        assert ids == model.encode(text), f"seed={seed} {text!r}"
         assert tokenizer.decode(ids) == text, f"seed={seed} {text!r}"
         stream = DecodeStream()
         pieces = [stream.step(tokenizer, index) or "" for index in ids]

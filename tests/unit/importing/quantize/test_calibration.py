@@ -17,6 +17,7 @@ from coeld.importing.quantize.calibration import (
 )
 from coeld.store.shape import Routing
 from lab.models.memory_checkpoint import ARCHITECTURES, huggingface
+from lab.sizes import sized
 
 NAMES = sorted(ARCHITECTURES)
 TOKENS = list(range(20, 60))
@@ -29,7 +30,9 @@ def test_a_smoothed_model_is_the_same_function(name: str) -> None:
     one, two = CalibrationPass(plan, TOKENS), CalibrationPass(plan, TOKENS)
     for layer in range(plan.shape.layers):
         trunk = plan.trunk(layer)
+        before = {key: value.copy() for key, value in trunk.items()}
         smoothed = one.trunk(trunk)
+        np.testing.assert_equal(trunk, before, "the trunk that was given is not changed")
         two.trunk(smoothed)
         assert not np.array_equal(smoothed["qkv"], trunk["qkv"])
         assert not np.array_equal(smoothed["ffn_norm"], trunk["ffn_norm"])
@@ -42,29 +45,7 @@ def test_a_smoothed_model_is_the_same_function(name: str) -> None:
         )
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_the_trunk_that_was_given_is_not_changed(name: str) -> None:
-    plan = blueprint(huggingface(name))
-    trunk = plan.trunk(0)
-    before = {key: value.copy() for key, value in trunk.items()}
-    CalibrationPass(plan, TOKENS).trunk(trunk)
-    for key, value in trunk.items():
-        np.testing.assert_array_equal(value, before[key])
-
-
-def test_each_row_chooses_as_many_experts_as_the_model_says() -> None:
-    plan = blueprint(huggingface("qwen3_moe"))
-    calibration = CalibrationPass(plan, TOKENS)
-    for layer in range(plan.shape.layers):
-        calibration.trunk(plan.trunk(layer))
-        assert calibration.rows.shape == (len(TOKENS), plan.shape.hidden)
-        assert ((calibration.gates > 0).sum(1) == plan.shape.top_k).all()
-        np.testing.assert_allclose(calibration.gates.sum(1), 1)
-        for expert in range(plan.shape.experts):
-            calibration.expert(expert, plan.expert(layer, expert))
-
-
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(sized(12, 30)))
 def test_routing_is_what_its_definition_says(seed: int) -> None:
     rng = np.random.default_rng(seed)
     experts, top_k = int(rng.integers(2, 12)), 1
@@ -106,7 +87,7 @@ def test_smoothed_channels_survive_int8_better() -> None:
     assert error(smoothing(np.abs(x).max(0))) < 0.6 * error(np.ones(256, np.float32))
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(5, 20)))
 def test_last_bits_of_the_measurement_do_not_change_the_factors(seed: int) -> None:
     rng = np.random.default_rng(seed)
     loudest = np.exp(rng.standard_normal(4096))

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from coeld.compression.weights import dequantize
 from coeld.engine.model.quantizer import quantize
 from coeld.errors import BadRequest, BudgetTooSmall
+from coeld.importing.encoders.encoder_import import open_local
 from coeld.importing.families import blueprint
 from coeld.importing.families.drawing import Blueprint
 from coeld.importing.importer import Precision, import_checkpoint
@@ -55,11 +56,9 @@ def predictions(plan: Blueprint, ids: list[int], change) -> np.ndarray:
         trunk = plan.trunk(layer)
         smooth = plain.trunk(trunk)
         states.trunk(smooth)  # what smoothing does again to it is no change of the function
-        into = trunk["ffn_norm"] / smooth["ffn_norm"]
         for expert in range(len(plan.expert_sources)):
             weights = plan.expert(layer, expert)
             changed = dict(change(layer, expert, plain.expert(expert, weights)))
-            assert into.shape == (plan.shape.hidden,)
             states.expert(expert, changed)
     rows = rms_norm(states.states, plan.norm.read(plan.checkpoint), plan.shape.norm_epsilon)
     logits = times(rows, plan.head.read(plan.checkpoint))
@@ -156,8 +155,6 @@ def test_loud_rows_are_followed_apart() -> None:
 
 
 def test_a_text_too_short_to_say_anything_is_refused(tiny_gguf) -> None:
-    from coeld.importing.encoders.encoder_import import open_local
-
     checkpoint = open_local(tiny_gguf)
     words = checkpoint.vocabulary(checkpoint.tensors["token_embd.weight"].shape[0])
     assert words is not None

@@ -5,7 +5,6 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -34,7 +33,7 @@ from coeld.ui.cli import parser_for
 from coeld.ui.models import install
 from lab.daemons import driver
 from lab.daemons.agents import running
-from lab.daemons.hub_server import COMMIT, TOKEN, Hub, running_hub
+from lab.daemons.hub_server import COMMIT, TOKEN, Hub
 from lab.models.memory_checkpoint import gguf_spelling
 from lab.models.rewriting import rewrite, tensors_in
 from lab.models.tiny_checkpoints import write_folder
@@ -80,24 +79,16 @@ def expected(tmp_path_factory, gguf: Path) -> list:
 
 
 @pytest.fixture(autouse=True)
-def hub(folder: Path, gguf: Path, tmp_path: Path, monkeypatch) -> Iterator[Hub]:
-    with running_hub() as hub:
-        hub.repositories = {"tiny/mixtral": folder, "tiny/Llama-GGUF": gguf.parent}
-        monkeypatch.setenv("HF_ENDPOINT", hub.url)
-        monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "cache"))
-        monkeypatch.setenv("HF_TOKEN", "hf_other")
-        monkeypatch.setattr(constants, "ENDPOINT", hub.url)  # read once, at import
-        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-        VirtualTime(monkeypatch)
-        monkeypatch.setattr(hub_client, "RANGE_BYTES_MAX", 5 << 16)
-        monkeypatch.setattr(chunked_file, "CHUNK_BYTES", CHUNK_BYTES)
-        monkeypatch.setattr(download, "READ_AHEAD_BYTES", 4096)
-        yield hub
-
-
-@pytest.fixture
-def store(tmp_path: Path) -> Store:
-    return Store(tmp_path / "store")
+def hub(hub: Hub, folder: Path, gguf: Path, monkeypatch) -> Hub:
+    hub.repositories = {"tiny/mixtral": folder, "tiny/Llama-GGUF": gguf.parent}
+    monkeypatch.setenv("HF_ENDPOINT", hub.url)  # for child processes
+    monkeypatch.setenv("HF_HUB_CACHE", constants.HF_HUB_CACHE)
+    monkeypatch.setenv("HF_TOKEN", "hf_other")
+    VirtualTime(monkeypatch)
+    monkeypatch.setattr(hub_client, "RANGE_BYTES_MAX", 5 << 16)
+    monkeypatch.setattr(chunked_file, "CHUNK_BYTES", CHUNK_BYTES)
+    monkeypatch.setattr(download, "READ_AHEAD_BYTES", 4096)
+    return hub
 
 
 def add(store: Store, *more: str) -> Manifest | None:

@@ -4,7 +4,6 @@ import select
 import socket
 import socketserver
 import threading
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,19 +14,9 @@ from coeld.importing.sources import resolve as sources
 from coeld.importing.sources.catalogue import lookup
 from coeld.store.store import Store
 from coeld.ui.cli import main
-from lab.daemons.hub_server import COMMIT, Hub, running_hub, sha256
+from lab.daemons.hub_server import COMMIT, Hub, sha256
 
 ENTRY = "qwen3-4b-instruct-2507"
-
-
-@pytest.fixture
-def hub(tiny_gguf: Path, tmp_path: Path, monkeypatch) -> Iterator[Hub]:
-    with running_hub() as hub:
-        hub.repositories["org/Tiny-GGUF"] = tiny_gguf.parent
-        monkeypatch.setattr(constants, "ENDPOINT", hub.url)
-        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-        monkeypatch.setenv("COELD_STORE", str(tmp_path / "store"))
-        yield hub
 
 
 @pytest.mark.parametrize("pinned", ["the same", "another", "none"])

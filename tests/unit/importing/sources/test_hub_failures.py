@@ -35,14 +35,6 @@ def environment(tmp_path: Path, monkeypatch) -> None:
 
 
 @pytest.fixture
-def hub(tiny_gguf: Path, monkeypatch) -> Iterator[Hub]:
-    with running_hub() as hub:
-        hub.repositories["org/Tiny-GGUF"] = tiny_gguf.parent
-        monkeypatch.setattr(constants, "ENDPOINT", hub.url)
-        yield hub
-
-
-@pytest.fixture
 def closed() -> Iterator[str]:
     """Yields the address of a port of this test, on which nothing listens."""
     with socket.socket() as bound:

@@ -10,7 +10,7 @@ from huggingface_hub import constants
 from coeld.errors import FetchFailed
 from coeld.importing.sources.pacing import DownloadLimits, Pacer, TransientFailure
 from coeld.ui.cli import main
-from lab.daemons.hub_server import COMMIT, Handler, Hub, running_hub
+from lab.daemons.hub_server import COMMIT, Handler, Hub
 from tests.harness.downloads import VirtualTime
 from tests.harness.home_line import HomeLine, home_line
 
@@ -20,16 +20,6 @@ ADD = ["model", "add", "hf:org/Tiny-GGUF"]
 @pytest.fixture
 def clock(monkeypatch) -> VirtualTime:
     return VirtualTime(monkeypatch)
-
-
-@pytest.fixture
-def hub(tiny_gguf: Path, tmp_path: Path, monkeypatch) -> Iterator[Hub]:
-    with running_hub() as hub:
-        hub.repositories["org/Tiny-GGUF"] = tiny_gguf.parent
-        monkeypatch.setenv("COELD_STORE", str(tmp_path / "store"))
-        monkeypatch.setattr(constants, "ENDPOINT", hub.url)
-        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-        yield hub
 
 
 @pytest.fixture
