@@ -88,7 +88,8 @@ def write_files(root: Path) -> None:
 
 
 class Check:
-    """The steps, each of which leaves the board ready for the next."""
+    """The steps, each of which leaves the board ready for the next. Some share one restart, because
+    the emulator needs minutes to start the daemon."""
 
     def __init__(self, pi: VirtualPi, files: Path) -> None:
         store = Store(pi.folder / "store")
@@ -132,29 +133,21 @@ class Check:
         self._compare()
         expect(self._status()["agent"]["store_dir"], SSD_STORE)
 
-    def reboot(self) -> None:
-        self.pi.reboot()
-        self._compare()
-
-    def upgrade(self) -> None:
-        device = self._status()["node"]["me"]
+    def upgrade_and_read_experts_from_disk(self) -> None:
+        device, memory = self._status()["node"]["me"], {"budget_mb": PART_MB, "narrow": False}
+        self._configure(device={"store_dir": SSD_STORE}, memory=memory)
         self._install("/wheels/next/coeld-*.whl")
         self._compare()
         status = self._status()
         expect((status["versions"]["coeld"], status["node"]["me"]), (NEXT_VERSION, device))
+        expect(status["engine"]["stats"]["offload"]["read_bytes"] > 0, True)
 
-    def read_experts_from_disk(self) -> None:
-        memory = {"budget_mb": PART_MB, "narrow": False}
-        self._configure(device={"store_dir": SSD_STORE}, memory=memory)
-        self.pi.run("sudo systemctl restart coeld")
-        self._compare()
-        expect(self._status()["engine"]["stats"]["offload"]["read_bytes"] > 0, True)
-
-    def share_each_layer(self) -> None:
+    def reboot_and_share_each_layer(self) -> None:
         memory = {"budget_mb": PART_MB, "narrow": False, "offload": False}
         swarm = DEADLINES["swarm"] | {"spans": False}
         self._configure(device={"store_dir": SSD_STORE}, memory=memory, swarm=swarm)
-        self.pi.run("sudo systemctl restart coeld")
+        self.pi.reboot()
+        expect(self.pi.run("systemctl is-active coeld"), "active")
         self.here.set(memory=memory, swarm=swarm, engine=DEADLINES["engine"])
         self.here.set(network={"mqtt_port": None})
         self.here.use_own_store()  # so that it fetches the weights from the board
@@ -219,10 +212,8 @@ STEPS: tuple[Callable[[Check], None], ...] = (
     Check.add_model,
     Check.import_floats,
     Check.move_store,
-    Check.reboot,
-    Check.upgrade,
-    Check.read_experts_from_disk,
-    Check.share_each_layer,
+    Check.upgrade_and_read_experts_from_disk,
+    Check.reboot_and_share_each_layer,
     Check.uninstall,
 )
 
