@@ -6,16 +6,22 @@ from lab.sizes import sized
 from scripts.release.step import PYTEST, Step
 
 ARM = "gcc-aarch64-linux-gnu libc6-dev-arm64-cross"
+KERNEL_TOOLS = f"{ARM} qemu-user libsimde-dev clang-format"
 CONTAINERS = "podman runc mmdebstrap iproute2"
 VIRTUAL_PI = "mmdebstrap qemu-system-arm kmod cpio e2fsprogs openssh-client iproute2"
 TEST_TOOLS = "mosquitto chromium libssl-dev libvulkan1 curl iproute2 nftables openssl systemd"
 OLD_RELEASES = "6859a38e", "2bc6aa98", "afa80b9", "cb53671a", "16011ae2"
-WITH_DAEMONS = "api", "broker", "clients", "promises", "fuzz", "faults", "netlab", "installed"
+OWN_STEPS = (
+    *("api", "broker", "clients", "promises", "fuzz"),
+    *("faults", "netlab", "installed", "native"),
+)
 MANUAL = "README.md", "docs", ":!docs/benchmarks.md"
 """Tests run the commands and programs that these pages show."""
 FAULTS = "benchmarks/*.py", "tests/golden/text.txt"
-YIELDING = "nice -n 5 env OPENBLAS_NUM_THREADS=1 "
-"""Steps that only compute leave the processor to those whose daemons have deadlines."""
+ONE_THREAD = "env OPENBLAS_NUM_THREADS=1 "
+YIELDING = f"echo 10 2>/dev/null >/proc/self/autogroup; nice -n 10 {ONE_THREAD}"
+"""Steps that only compute leave the processor to those whose daemons have deadlines. Where Linux
+shares it among sessions, `nice` counts only within one, so the session's weight is lowered too."""
 
 ALLOWED_SKIPS = (
     "x86 only",
@@ -56,15 +62,15 @@ def workers(count: int) -> str:
 
 
 INSTALL = Step("install", "scripts/test --all --parity --install", 60, is_setup=True, disk_gb=15)
-PACKAGE = script("package", "scripts/package", 40, packages=ARM)
-IMAGE = script("image", "scripts/image", 40, packages=CONTAINERS, root=True)
+PACKAGE = script("package", f"{YIELDING}scripts/package", 40, packages=ARM)
+IMAGE = Step("image", "scripts/image", 40, packages=CONTAINERS, root=True)
 SOAK = script("soak", "scripts/soak", 80, inputs=FAULTS, root=True)
+KERNELS = suite("kernels", "tests/native", 90, prefix=YIELDING, packages=KERNEL_TOOLS)
 TESTS = suite(
     "tests",
-    " ".join([workers(2), *(f"--ignore=tests/{folder}" for folder in WITH_DAEMONS)]),
-    150,
-    prefix=YIELDING,
-    packages=f"{ARM} qemu-user libsimde-dev clang-format",
+    " ".join([workers(sized(0, 2)), *(f"--ignore=tests/{folder}" for folder in OWN_STEPS)]),
+    90,
+    prefix=ONE_THREAD,
 )
 API = suite("api", "tests/api tests/broker tests/promises tests/fuzz tests/clients", 60)
 SWARMS = suite("swarms", f"{workers(2)} tests/faults", 120)
@@ -77,7 +83,7 @@ PARITY = script(
 )
 ARM_BOARD = script(
     "arm",
-    "scripts/arm",
+    f"{YIELDING}scripts/arm",
     120,
     "package",
     inputs=("docs/installing.md",),
@@ -102,12 +108,13 @@ REHEARSAL = script(
 )
 
 PHASES = [
-    [[INSTALL]],
-    [[REHEARSAL]],  # before the other steps take disk space
-    [[PACKAGE], [IMAGE], [API]],  # a test of the API needs 12 GB of free memory
+    [[INSTALL], [IMAGE]],
     [[IDLE]],
-    [[SOAK, FAULT_TABLE], [TESTS], [SWARMS, NETLAB], [INSTALLED, PARITY], [ARM_BOARD]],
-    [[HOMES], [ONNXRUNTIME, OFFLINE]],
-    [[TIMING]],
+    [[TIMING, FAULT_TABLE], [PACKAGE, ARM_BOARD], [KERNELS, PARITY]],
+    [[SOAK], [SWARMS, REHEARSAL, API], [NETLAB, HOMES, ONNXRUNTIME, OFFLINE], [INSTALLED], [TESTS]],
 ]
-"""Phases follow each other. The lanes of a phase run side by side, each one step at a time."""
+"""Phases follow each other. The lanes of a phase run side by side, each one step at a time.
+
+Only yielding steps run beside those that measure silence. REHEARSAL and API share a lane, because
+each needs much memory.
+"""
