@@ -11,6 +11,7 @@ from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.members import FailureDetector
 from coeld.wire.copying import updated
 from coeld.wire.records import Beat, Delta, DeviceRecord, MemberEntry, Message, Status
+from lab.sizes import sized
 
 ME = NodeId("ff" * 8)
 PEER = NodeId("ee" * 8)
@@ -98,7 +99,7 @@ def test_hearing_the_same_twice_changes_nothing() -> None:
     assert (held(perception), perception.market, perception.supply) == before
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(sized(10, 40)))
 def test_who_is_present_is_what_members_and_their_records_say_after_any_news(seed: int) -> None:
     rng = Random(seed)
     perception = Perception(ME, 1, NodeConfig(forget_ms=5000), Random(0))

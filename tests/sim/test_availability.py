@@ -27,7 +27,7 @@ FLEETS = {
 """Each has the number of devices, the layers of 12 that one can hold, and whether they offload."""
 
 
-@pytest.mark.parametrize("seed", seeds(range(100), quick=1, usual=4))
+@pytest.mark.parametrize("seed", seeds(range(100), quick=1, usual=2))
 @pytest.mark.parametrize("fleet", FLEETS)
 def test_no_count_of_relapses_costs_an_answer(fleet: str, seed: int) -> None:
     rng, (count, layers, offloads) = Random(f"{fleet} {seed}"), FLEETS[fleet]

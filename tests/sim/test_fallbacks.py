@@ -42,7 +42,7 @@ def away(world: DemandWorld, how: str, for_s: float) -> None:
         world.start(desktop)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sized(1, 3)))
 def test_the_fallback_answers_at_once_until_the_large_model_is_loaded(seed: int) -> None:
     world = house(seed)
     board, desktop = world.all

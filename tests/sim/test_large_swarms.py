@@ -161,14 +161,10 @@ def random_faults(seed: int) -> Faults:
     )
 
 
-def broken_promises(seed: int) -> list[str]:
-    plan = SimPlan(50, seed, random_faults(seed), minutes=0.3, acquainted=True)
-    return [f"seed={seed}: {broken}" for broken in simulate(plan).violations]
-
-
 @pytest.mark.parametrize("seed", seeds(range(20), quick=0, usual=2))
 def test_fifty_devices_keep_every_promise_under_random_faults(seed: int) -> None:
-    assert [*broken_promises(seed)] == []
+    plan = SimPlan(50, seed, random_faults(seed), minutes=0.3, acquainted=True)
+    assert [*simulate(plan).violations] == [], f"{seed=}"
 
 
 @pytest.mark.parametrize("text", ["loss", "loss=", "loss=2", "loss=-1", "crash=nan", "flood=1"])

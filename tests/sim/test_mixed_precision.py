@@ -14,6 +14,7 @@ from coeld.swarm.sim.device import Spec
 from coeld.swarm.sim.world import MODEL
 from coeld.wire.layout import shares, stages
 from lab.simulation.simulated import World
+from lab.sizes import sized
 from tests.harness.seeds import seeds
 
 LAYERS, EXPERTS = 12, 8
@@ -44,7 +45,7 @@ def fleet(demand, rooms, wired: bool) -> Fleet:
     )
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(sized(24, 60)))
 def test_the_real_bytes_and_one_expert_per_device_suffice(seed: int) -> None:
     rng = Random(seed)
     demand, parts = mixed(rng), [rng.uniform(1, 3) for _ in range(rng.randint(1, 5))]
@@ -55,7 +56,7 @@ def test_the_real_bytes_and_one_expert_per_device_suffice(seed: int) -> None:
         assert sum(map(demand.size, own)) <= known.devices[node].memory_bytes, f"{seed=}"
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(8, 20)))
 def test_pipeline_stages_keep_whole_layers(seed: int) -> None:
     demand = mixed(Random(seed))
     room = demand.bytes_of(demand.all_lots) // 3 + max(map(sum, demand.expert_sizes[0]))

@@ -29,6 +29,7 @@ from lab.simulation.fleets import (
     world_of,
 )
 from lab.simulation.simulated import unbroken
+from lab.sizes import sized
 from tests.harness.seeds import seeds
 
 both_links = pytest.mark.parametrize("link", LINKS.values(), ids=LINKS)
@@ -63,6 +64,12 @@ def groups(world) -> list[int]:
     return [len(ranks(stage)) for stage in stages(world.layout.primary)]
 
 
+def assert_standbys_are_ready(world) -> None:
+    assert all(world.layout.standby)
+    for device in world.up():
+        assert not world.layout.standby_lots(device.id) & ~device.serving
+
+
 @both_links
 @pytest.mark.parametrize("seed", seeds(range(9)))
 def test_a_cold_start_ends_in_one_even_layout_within_a_second(seed: int, link: FleetLink) -> None:
@@ -79,7 +86,7 @@ def test_a_cold_start_ends_in_one_even_layout_within_a_second(seed: int, link: F
 
 @both_links
 @pytest.mark.parametrize("count", [3, 4])
-@pytest.mark.parametrize("seed", seeds(range(6), quick=1))
+@pytest.mark.parametrize("seed", seeds(range(6), quick=1, usual=2))
 def test_devices_that_join_one_by_one_end_even_and_answer_meanwhile(seed, count, link) -> None:
     """Over Wi-Fi, a third stage would only slow Granite down."""
     world = world_of(seed, granite(), [spec(granite(), 0.6)] * count, link)
@@ -105,6 +112,7 @@ def test_devices_that_join_one_by_one_end_even_and_answer_meanwhile(seed, count,
 @pytest.mark.parametrize("share", [0.38, 0.6])
 def test_a_device_that_is_back_within_the_grace_period_loads_only_its_share(share, link) -> None:
     world = started(0, qwen(), [spec(qwen(), share)] * 4, link)
+    assert_standbys_are_ready(world)
     layout, victim, before = world.layout, world.device(2), tables(world)
     held, others = victim.warm, [device for device in world.up() if device is not victim]
     world.crash(victim)
@@ -121,12 +129,8 @@ def test_a_device_that_is_back_within_the_grace_period_loads_only_its_share(shar
 
 
 @both_links
-@pytest.mark.parametrize("share", [0.28, 0.38, 0.6])
-def test_every_block_has_a_standby_that_can_compute_at_once(share: float, link: FleetLink) -> None:
-    world = started(0, qwen(), [spec(qwen(), share)] * 4, link)
-    assert all(world.layout.standby)
-    for device in world.up():
-        assert not world.layout.standby_lots(device.id) & ~device.serving
+def test_every_block_has_a_standby_that_can_compute_at_once_in_tight_memory_too(link) -> None:
+    assert_standbys_are_ready(started(0, qwen(), [spec(qwen(), 0.28)] * 4, link))
 
 
 def test_without_memory_for_cold_lots_the_first_suspicion_loads_them() -> None:
@@ -218,7 +222,7 @@ def test_a_restarted_device_does_not_outbid_a_layout_that_has_not_reached_it_yet
 
 
 @both_links
-@pytest.mark.parametrize("seed", seeds(range(5), quick=1))
+@pytest.mark.parametrize("seed", seeds(range(5), quick=1, usual=2))
 def test_ten_minutes_of_jitter_move_nothing(seed: int, link: FleetLink) -> None:
     world, rng = started(seed, granite(), [spec(granite(), 0.6)] * 4, link), Random(seed)
     layout, moved, usual = world.layout, moves(world), world.device(0).spec
@@ -374,7 +378,7 @@ def test_a_holder_with_room_for_the_whole_model_loads_all_of_it() -> None:
 
 
 @both_links
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sized(2, 3)))
 def test_a_third_device_takes_the_middle_so_that_the_others_load_nothing_first(seed, link) -> None:
     world = world_of(seed, qwen(), [spec(qwen(), 0.51)] * 3, link)
     *holders, third = Random(seed).sample([*world.devices.values()], 3)

@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from coeld.ids import ModelHash
+from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotForm
 from coeld.swarm.events import Effect, LoadLots, OpenVersion, SwapRoutes
 from coeld.swarm.node import NodeConfig
@@ -21,6 +22,10 @@ from tests.harness.seeds import seeds
 
 OLD = replace(MODEL, layers=12)
 NEW = replace(OLD, model=ModelHash("7a" * 32), version=2)
+REQUANTIZABLE = [
+    replace(each, requantized_lot_bytes=200_000, requantize_order=tuple(range(OLD.layers)))
+    for each in (OLD, NEW)
+]
 WHOLE = 12 * 8
 STEP_S = 0.05
 GAP_S_MAX = 3.0
@@ -52,13 +57,13 @@ def answers(world: World, device: Device) -> bool:
     return reduce(or_, same) == device.demand.all_lots
 
 
-def everywhere(world: World, progress: RolloutProgress = RolloutProgress.READY) -> None:
+def everywhere(world: World, new: ModelDemand = NEW) -> None:
     for device in world.up():
-        world.release(device, NEW, progress)
+        world.release(device, new, RolloutProgress.READY)
 
 
-def over(world: World) -> bool:
-    return all(d.demand is NEW and answers(world, d) for d in world.up())
+def over(world: World, new: ModelDemand = NEW) -> bool:
+    return all(d.demand is new and answers(world, d) for d in world.up())
 
 
 def follow(
@@ -104,19 +109,15 @@ def test_answers_end_on_the_old_version_and_the_gap_is_short(seed: int) -> None:
 @pytest.mark.parametrize("seed", seeds(range(6)))
 def test_a_swarm_whose_layers_are_requantized_goes_over_as_well(seed: int) -> None:
     rng = Random(seed)
-    first = tuple(range(OLD.layers))
-    old, new = (
-        replace(d, requantized_lot_bytes=200_000, requantize_order=first) for d in (OLD, NEW)
-    )
+    old, new = REQUANTIZABLE
     specs = [Spec(old.trunk_bytes + rng.randint(24, 30) * old.lot_bytes) for _ in range(3)]
     world = World(seed, specs, old)
     world.watchers.append(checkers.safety)
     world.start_all()
     world.run(8)
     assert world.layout.requantized, f"seed={seed}"
-    for device in world.up():
-        world.release(device, new, RolloutProgress.READY)
-    follow(world, rng, lambda: all(d.demand is new and answers(world, d) for d in world.up()))
+    everywhere(world, new)
+    follow(world, rng, lambda: over(world, new))
     assert world.layout.requantized
 
 
@@ -154,7 +155,7 @@ def test_nobody_goes_over_while_somebody_fetches() -> None:
     everywhere(world)
     world.release(world.device(2), NEW, RolloutProgress.FETCHING)
     world.run(20)
-    assert all(device.demand is OLD and answers(world, device) for device in world.up())
+    assert over(world, OLD)
     world.release(world.device(2), NEW, RolloutProgress.READY)
     world.run(10)
     ended(world)
@@ -181,10 +182,7 @@ def test_who_opens_the_new_version_sooner_waits_for_the_rest_and_misses_no_memor
 
 def test_nobody_requantizes_layers_while_a_device_still_opens_the_new_version() -> None:
     """Who has waited for it is answered with all of its bits."""
-    first = tuple(range(OLD.layers))
-    old, new = (
-        replace(d, requantized_lot_bytes=200_000, requantize_order=first) for d in (OLD, NEW)
-    )
+    old, new = REQUANTIZABLE
     world = World(1, [Spec(old.trunk_bytes + 40 * old.lot_bytes)] * 3, old)
     world.device(2).open_s = 6
     requantized = []
@@ -195,9 +193,8 @@ def test_nobody_requantizes_layers_while_a_device_still_opens_the_new_version() 
     )
     world.start_all()
     world.run(6)
-    for device in world.up():
-        world.release(device, new, RolloutProgress.READY)
-    follow(world, Random(1), lambda: all(d.demand is new and answers(world, d) for d in world.up()))
+    everywhere(world, new)
+    follow(world, Random(1), lambda: over(world, new))
     assert not requantized
     world.crash(world.device(2))
     world.run(8)
@@ -222,7 +219,7 @@ def test_a_version_that_does_not_fit_those_who_have_it_replaces_nothing() -> Non
     everywhere(world)
     world.release(world.device(1), NEW, RolloutProgress.FAILED)
     world.run(30)
-    assert all(device.demand is OLD and answers(world, device) for device in world.up())
+    assert over(world, OLD)
 
 
 def test_an_answer_that_takes_too_long_ends_and_lets_the_others_go_over() -> None:
@@ -243,8 +240,7 @@ def test_an_older_version_never_wins_back() -> None:
     everywhere(world)
     world.run(15)
     ended(world)
-    for device in world.up():
-        world.release(device, OLD, RolloutProgress.READY)
+    everywhere(world, OLD)
     late = world.device(1)
     world.crash(late)
     world.run(5)
@@ -268,7 +264,6 @@ def test_devices_on_three_versions_end_on_the_newest() -> None:
     world.crash(world.device(3))
     world.run(15)
     newest = replace(NEW, model=ModelHash("8b" * 32), version=3)
-    for device in world.up():
-        world.release(device, newest, RolloutProgress.READY)
+    everywhere(world, newest)
     world.run(30)
-    assert all(device.demand is newest and answers(world, device) for device in world.up())
+    assert over(world, newest)

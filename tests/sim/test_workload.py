@@ -110,7 +110,7 @@ def test_several_users_turn_a_group_into_replicas_which_stay() -> None:
     assert (home.shape, home.moves) == (GROUP, 2)
 
 
-@pytest.mark.parametrize("seed", seeds(range(12), quick=1))
+@pytest.mark.parametrize("seed", seeds(range(12), quick=1, usual=2))
 def test_a_day_of_steady_demand_moves_nothing(seed: int) -> None:
     """The swarm may first follow that demand, which can be any mix."""
     rng = Random(seed)
@@ -123,7 +123,7 @@ def test_a_day_of_steady_demand_moves_nothing(seed: int) -> None:
     assert home.moves == 0, f"{seed=}"
 
 
-@pytest.mark.parametrize("seed", seeds(range(12), quick=1))
+@pytest.mark.parametrize("seed", seeds(range(12), quick=1, usual=2))
 def test_a_burst_of_a_few_minutes_moves_nothing(seed: int) -> None:
     home = household(seed, [WIFI, LAN][seed % 2])
     for burst in AGENT, CHAT._replace(users=8):
@@ -133,7 +133,7 @@ def test_a_burst_of_a_few_minutes_moves_nothing(seed: int) -> None:
         home.use([DEFAULT_WORKLOAD], HOUR_S, 120)
 
 
-@pytest.mark.parametrize("seed", seeds(range(8), quick=1))
+@pytest.mark.parametrize("seed", seeds(range(8), quick=1, usual=2))
 def test_voice_by_day_and_an_agent_in_the_evening_cause_at_most_four_moves(seed: int) -> None:
     home = household(seed, [WIFI, LAN][seed % 2])
     for _day in range(2 if seed else 1):
@@ -146,7 +146,7 @@ def test_voice_by_day_and_an_agent_in_the_evening_cause_at_most_four_moves(seed:
         assert home.moves <= 4, f"{seed=}"
 
 
-def test_after_its_last_request_a_swarm_falls_silent_and_keeps_its_summary() -> None:
+def test_an_idle_swarm_falls_silent_and_its_summary_outlasts_the_coordinator() -> None:
     home = household(0)
     home.use([AGENT], HOUR_S, 30)
     home.rest(20 * MINUTE_S)
@@ -155,11 +155,6 @@ def test_after_its_last_request_a_swarm_falls_silent_and_keeps_its_summary() -> 
     home.rest(2 * HOUR_S)
     assert before == [(d.node.perception.me.seq, d.node.slots[0].swarm.workload) for d in devices]
 
-
-def test_the_summary_outlasts_the_device_that_coordinated() -> None:
-    home = household(0)
-    home.use([AGENT], HOUR_S, 30)
-    home.rest(20 * MINUTE_S)
     world = home.world
     coordinator = world.devices[home.layout.primary[0].device]
     world.crash(coordinator)
@@ -171,7 +166,7 @@ def test_the_summary_outlasts_the_device_that_coordinated() -> None:
     assert summary.prompt_tokens > 10 * summary.answer_tokens
 
 
-@pytest.mark.parametrize("seed", seeds(range(10), quick=1))
+@pytest.mark.parametrize("seed", seeds(range(10), quick=1, usual=2))
 def test_a_device_that_joins_never_makes_the_workload_slower(seed: int) -> None:
     rng = Random(seed)
     demand, link = rng.choice([granite(), qwen()]), rng.choice([*LINKS.values()])
