@@ -7,6 +7,7 @@ import pytest
 
 from coeld.host.cgroups import usable_cores
 from coeld.host.memory import read_memory
+from tests.fakes.cpus import imitate
 
 GIB = 1 << 30
 VERSION_2 = {
@@ -41,12 +42,9 @@ def test_the_limits_of_a_container_count_instead_of_the_machine(
     files: dict[str, object],
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {*range(16)})
-    tree = {Path("sys/fs/cgroup", folder, name): value for name, value in files.items()}
-    tree[Path("proc/self/cgroup")] = groups
-    tree[Path("proc/meminfo")] = "MemTotal: 64000000 kB\nMemAvailable: 60000000 kB"
-    for path, value in tree.items():
-        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / path).write_text(f"{value}\n")
+    imitate(tmp_path / "sys/fs/cgroup" / folder, {name: f"{files[name]}\n" for name in files})
+    meminfo = "MemTotal: 64000000 kB\nMemAvailable: 60000000 kB\n"
+    imitate(tmp_path / "proc", {"self/cgroup": f"{groups}\n", "meminfo": meminfo})
     memory = read_memory(tmp_path)
     assert (memory.total_bytes, memory.available_bytes) == (2 * GIB, 3 * GIB // 2)
     assert usable_cores(tmp_path) == 3

@@ -8,6 +8,7 @@ import pytest
 from coeld.host.cpu.contention import ContentionSensor, RunnableTime, runnable_between, thread_times
 from coeld.host.sensors import Sensors, Speeds
 from lab.waiting import until
+from tests.fakes.cpus import imitate
 
 ENGINE, JOB = 5_000_001, 5_000_002
 
@@ -32,9 +33,7 @@ class Board:
             f"{JOB}/stat": f"{JOB} (job) R {'0 ' * 10}0 0 {job} 0",
             f"{ENGINE}/task/{ENGINE}/schedstat": f"{engine * 10**7} {waiting * 10**7} 1",
         }
-        for name, text in files.items():
-            (path := self.root / "proc" / name).parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(text)
+        imitate(self.root / "proc", files)
         return round(self.sensor.share(ENGINE, range(self.cpus), self.threads), 2)
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from coeld.host.cgroups import core_share, usable_cores
 from coeld.sizing.facts import UNSHARED
+from tests.fakes.cpus import imitate
 
 
 def machine(root: Path, boot: str, quota: str = "") -> Path:
@@ -12,10 +13,7 @@ def machine(root: Path, boot: str, quota: str = "") -> Path:
     files = {"proc/sys/kernel/random/boot_id": boot, "proc/self/cgroup": "0::/pi\n"}
     if quota:
         files["sys/fs/cgroup/pi/cpu.max"] = quota
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text)
-    return root
+    return imitate(root, files)
 
 
 def test_the_machine_is_told_apart_and_the_share_is_what_threads_and_quota_allow(

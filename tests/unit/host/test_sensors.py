@@ -321,19 +321,16 @@ def test_the_printed_pip_line_works_when_pasted(monkeypatch) -> None:
 # ---- disk ----------------------------------------------------------------------------------
 
 
-def test_hours_may_pass_midnight() -> None:
-    def at(hours: str, clock: str) -> bool:
-        return within(hours, time.strptime(clock, "%H:%M"))
-
-    assert [at("22:00-07:00", clock) for clock in ("21:59", "22:00", "06:59", "07:00")] == [
-        *(False, True, True, False)
-    ]
-    assert [at("08:00-17:30", clock) for clock in ("07:59", "08:00", "17:30")] == [
-        False,
-        True,
-        False,
-    ]
-    assert at("", "12:00")
+@pytest.mark.parametrize(
+    ("hours", "clocks"),
+    [
+        ("22:00-07:00", {"21:59": False, "22:00": True, "06:59": True, "07:00": False}),
+        ("08:00-17:30", {"07:59": False, "08:00": True, "17:30": False}),
+        ("", {"12:00": True}),
+    ],
+)
+def test_hours_may_pass_midnight(hours: str, clocks: dict[str, bool]) -> None:
+    assert {clock: within(hours, time.strptime(clock, "%H:%M")) for clock in clocks} == clocks
 
 
 def test_a_disk_is_measured_on_its_largest_file(tmp_path: Path) -> None:

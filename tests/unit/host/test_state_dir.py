@@ -12,10 +12,11 @@ from coeld.trust import swarm_key
 from coeld.wire.status_host import PauseStatus
 
 
-def test_the_node_stays_and_the_incarnation_rises(tmp_path: Path) -> None:
+def test_the_node_stays_the_incarnation_rises_and_no_temporary_file_is_left(tmp_path: Path) -> None:
     first, second = next_identity(tmp_path), next_identity(tmp_path)
     assert first.node == second.node
     assert (first.incarnation, second.incarnation) == (1, 2)
+    assert {path.name for path in tmp_path.iterdir()} == {"identity.json", "identity.json.spare"}
 
 
 @pytest.mark.parametrize(
@@ -46,11 +47,6 @@ def test_a_directory_that_cannot_be_made_is_explained(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StartError, match=r"device\.state_dir"), locked(tmp_path / "file" / "state"):
         pytest.fail("locked a file")
-
-
-def test_no_temporary_files_are_left(tmp_path: Path) -> None:
-    next_identity(tmp_path)
-    assert {path.name for path in tmp_path.iterdir()} == {"identity.json", "identity.json.spare"}
 
 
 def a_machine(root: Path, serial: str = "", *adapters: str) -> Path:

@@ -239,18 +239,24 @@ def test_devices_compute_together_what_none_can_hold_and_the_figures_add_up() ->
     assert slow.tokens_per_s < found.tokens_per_s
 
 
-def test_the_running_swarm_is_planned_with_what_its_devices_told() -> None:
-    member = {
-        "status": "alive", "engine": True, "name": "kitchen", "node": "a" * 16,
-        "memory_budget_bytes": 10**9, "kernel_mb_per_s": 9000,
+def member(name: str, letter: str = "a", budget_bytes: int = 4 * 10**9) -> dict:
+    return {
+        "status": "alive", "engine": True, "name": name, "node": letter * 16,
+        "memory_budget_bytes": budget_bytes, "kernel_mb_per_s": 9000,
     }  # fmt: skip
-    dead = member | {"status": "dead"}
-    machines = swarm_machines(typed({"node": {"members": [member, dead]}}))
-    assert [(m.name, m.budget_bytes, m.kernel_mb_per_s) for m in machines] == [
-        ("kitchen", 10**9, 9000)
-    ]
+
+
+def status_of(*members: dict):
+    return typed({"node": {"members": [*members]}})
+
+
+def test_the_running_swarm_is_planned_with_what_its_devices_told() -> None:
+    alive = member("kitchen", budget_bytes=10**9)
+    dead = alive | {"status": "dead"}
+    (found,) = swarm_machines(status_of(alive, dead))
+    assert (found.name, found.budget_bytes, found.kernel_mb_per_s) == ("kitchen", 10**9, 9000)
     with pytest.raises(ConfigError, match="0 devices"):
-        swarm_machines(typed({"node": {"members": [dead]}}))
+        swarm_machines(status_of(dead))
 
 
 def test_measured_answers_correct_the_predicted_decode() -> None:
@@ -266,57 +272,43 @@ def test_measured_answers_correct_the_predicted_decode() -> None:
     )
 
 
-def test_names_of_devices_are_printed_as_text(monkeypatch, capsys) -> None:
-    member = {
-        "status": "alive", "engine": True, "name": "[/srv]\x1b[2J", "node": "a" * 16,
-        "memory_budget_bytes": 4 * 10**9, "kernel_mb_per_s": 9000,
-    }  # fmt: skip
-    status = typed({"node": {"members": [member]}})
+@pytest.mark.parametrize(
+    ("names", "said"),
+    [
+        (["[/srv]\x1b[2J"], r"requests to [/srv]\x1b[2J"),
+        (["attic", "shed"], "one more device like shed"),
+    ],
+    ids=["as text", "the device to add"],
+)
+def test_a_plan_of_the_running_swarm_names_devices(monkeypatch, capsys, names, said) -> None:
+    status = status_of(*map(member, names, "ab"))
     monkeypatch.setattr("coeld.ui.commands.plan.get_status", lambda _: status)
     assert main(["plan", "--swarm", "--model", "Granite-3-1B-A400M"]) == 0
-    assert r"requests to [/srv]\x1b[2J" in capsys.readouterr().out
-
-
-def test_a_plan_of_the_running_swarm_names_the_device_to_add(monkeypatch, capsys) -> None:
-    member = {
-        "status": "alive", "engine": True, "name": "attic", "node": "a" * 16,
-        "memory_budget_bytes": 4 * 10**9, "kernel_mb_per_s": 9000,
-    }  # fmt: skip
-    status = typed({"node": {"members": [member, member | {"node": "b" * 16, "name": "shed"}]}})
-    monkeypatch.setattr("coeld.ui.commands.plan.get_status", lambda _: status)
-    assert main(["plan", "--swarm", "--model", "Granite-3-1B-A400M"]) == 0
-    assert "one more device like shed" in capsys.readouterr().out
+    assert said in capsys.readouterr().out
 
 
 def test_a_model_that_fits_a_running_devices_budget_fits_its_plan() -> None:
     demand = shape("SmolLM2-135M").demand(8)
-    member = {
-        "status": "alive", "engine": True, "name": "", "node": "a" * 16, "kernel_mb_per_s": 9000,
-        "memory_budget_bytes": demand.trunk_bytes + len(demand.lots()) * demand.lot_bytes,
-    }  # fmt: skip
-    assert lacking(demand, swarm_machines(typed({"node": {"members": [member]}})), 2048) == 0
+    exact = member("", budget_bytes=demand.trunk_bytes + len(demand.lots()) * demand.lot_bytes)
+    assert lacking(demand, swarm_machines(status_of(exact)), 2048) == 0
 
 
 def test_a_plan_for_a_running_swarm_uses_the_links_that_devices_measured() -> None:
-    member = {
-        "status": "alive", "engine": True, "memory_budget_bytes": 4 * 10**9,
-        "kernel_mb_per_s": 9000,
-    }  # fmt: skip
-    a, b, c = (member | {"name": x, "node": x * 16} for x in "abc")
+    a, b, c = (member(letter, letter) for letter in "abc")
     a["links"] = [["b" * 16, 5000, 9000, 10], ["c" * 16, 6000, 9000, 10]]
-    one, two, three = swarm_machines(typed({"node": {"members": [a, b, c]}}))
+    one, two, three = swarm_machines(status_of(a, b, c))
     assert link_between(one, two) == link_between(two, one) == FleetLink(5000, 10)
     assert link_between(two, three) == LINKS["ethernet"]
     b["links"] = [["c" * 16, 4000, 9000, 10]]
-    machines = swarm_machines(typed({"node": {"members": [a, b, c]}}))
+    machines = swarm_machines(status_of(a, b, c))
     demand = shape("OLMoE-1B-7B").demand(8)
     plan = forecast(demand, machines, Workload())
     (wired,) = [other for what, other in changes(plan) if "Ethernet" in what]
     assert wired.token_us < plan.token_us
     assert "network" not in limit(plan)
-    for member in (a, b):
-        member["links"] = [[link[0], 300_000, 400_000, 10] for link in member["links"]]
-    plan = forecast(demand, swarm_machines(typed({"node": {"members": [a, b, c]}})), Workload())
+    for each in (a, b):
+        each["links"] = [[link[0], 300_000, 400_000, 10] for link in each["links"]]
+    plan = forecast(demand, swarm_machines(status_of(a, b, c)), Workload())
     assert "network" in limit(plan)
 
 

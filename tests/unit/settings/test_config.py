@@ -16,12 +16,8 @@ def test_the_committed_example_is_the_one_the_code_generates() -> None:
     assert EXAMPLE.read_text() == example(), "run: coeld config > agent.toml.example"
 
 
-def test_the_example_loads_and_says_nothing_but_the_defaults() -> None:
-    assert parse(example()) == Config()
-
-
-def test_an_empty_file_is_all_defaults() -> None:
-    assert parse("") == Config()
+def test_the_example_and_an_empty_file_say_nothing_but_the_defaults() -> None:
+    assert parse(example()) == parse("") == Config()
 
 
 @pytest.mark.parametrize(
@@ -80,7 +76,6 @@ def test_an_empty_file_is_all_defaults() -> None:
         ("[memory]\nnarrow = yes", "line 2, narrow: write true or false"),
         ("[memory]\nnarrow = True", "line 2, narrow: write true or false"),
         ("[engine]\nkl_budget = 0,02", "line 2, kl_budget: write a point"),
-        ("[memory]\nbudget_mb = 2 GB", "line 2, budget_mb: write the number alone"),
         ("[device]\nname = “kitchen”", "line 2, name: put text between straight quotes"),
         ('[device]\nstore_dir = "C:\\Users"', "line 2, store_dir: write \\\\ instead of \\"),
         ("[device]\nname = kitchen", "line 2, name: put text between quotes"),

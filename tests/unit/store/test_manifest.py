@@ -8,9 +8,6 @@ from msgspec.structs import replace
 
 from coeld.errors import BadModelFile
 from coeld.store.manifest import Manifest, parse_manifest
-from coeld.store.store import Store
-
-Imported = tuple[Store, Manifest]
 
 
 def edited(manifest: Manifest, path: list[Any], value: Any) -> str:
@@ -56,33 +53,30 @@ def edited(manifest: Manifest, path: list[Any], value: Any) -> str:
         (["surprise"], 1),
     ],
 )
-def test_a_wrong_value_is_refused(imported: Imported, path: list[Any], value: Any) -> None:
+def test_a_wrong_value_is_refused(tiny: Manifest, path: list[Any], value: Any) -> None:
     with pytest.raises(BadModelFile, match=r"damaged|another version"):
-        parse_manifest(edited(imported[1], path, value))
+        parse_manifest(edited(tiny, path, value))
 
 
-def test_the_hash_is_of_the_content_not_of_the_name(imported: Imported) -> None:
-    manifest = imported[1]
-    renamed = parse_manifest(edited(manifest, ["name"], "other"))
-    retrained = parse_manifest(edited(manifest, ["add_bos"], True))
-    assert renamed.hash == manifest.hash
-    assert retrained.hash != manifest.hash
+def test_the_hash_is_of_the_content_not_of_the_name(tiny: Manifest) -> None:
+    renamed = parse_manifest(edited(tiny, ["name"], "other"))
+    retrained = parse_manifest(edited(tiny, ["add_bos"], True))
+    assert renamed.hash == tiny.hash
+    assert retrained.hash != tiny.hash
 
 
-def test_the_hash_says_nothing_of_the_order_of_end_tokens(imported: Imported) -> None:
+def test_the_hash_says_nothing_of_the_order_of_end_tokens(tiny: Manifest) -> None:
     """There are models in stores that were imported when it was another."""
-    manifest = imported[1]
-    assert manifest.eos_tokens == (2, 0)
-    older = parse_manifest(edited(manifest, ["eos_tokens"], [0, 2]))
-    assert older.hash == manifest.hash
-    assert parse_manifest(edited(manifest, ["eos_tokens"], [0])).hash != manifest.hash
+    assert tiny.eos_tokens == (2, 0)
+    older = parse_manifest(edited(tiny, ["eos_tokens"], [0, 2]))
+    assert older.hash == tiny.hash
+    assert parse_manifest(edited(tiny, ["eos_tokens"], [0])).hash != tiny.hash
 
 
-def test_what_a_model_demands_is_its_weights(imported: Imported) -> None:
-    manifest = imported[1]
-    lots = sum(len(layer) for layer in manifest.experts)
-    demand = manifest.demand()
-    excess = demand.lot_bytes * lots + demand.trunk_bytes - manifest.weights_bytes
+def test_what_a_model_demands_is_its_weights(tiny: Manifest) -> None:
+    lots = sum(len(layer) for layer in tiny.experts)
+    demand = tiny.demand()
+    excess = demand.lot_bytes * lots + demand.trunk_bytes - tiny.weights_bytes
     assert 0 <= excess < lots, "what each lot carries is rounded up to a byte"
 
 

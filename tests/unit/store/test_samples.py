@@ -19,6 +19,7 @@ from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.open_model import OpenModel
 from coeld.importing.importer import Precision, import_checkpoint
 from coeld.store.capabilities import quantization
+from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from lab.models.importing import quiet
@@ -39,10 +40,24 @@ IMPORTS = {
 """What that commit made of the tiny checkpoints, by family, bits and bits of the trunk."""
 
 
+def copied(sample: str, tmp_path: Path) -> Store:
+    return Store(shutil.copytree(SAMPLE.with_name(sample), tmp_path / "store"))
+
+
+def held(manifest: Manifest, store: Store, **options) -> OpenModel:
+    """A test passes `kv_bits=16` where its logits were recorded with that cache."""
+    model = OpenModel(manifest, store, **options)
+    model.hold_everything()
+    return model
+
+
+def assert_logits(model: OpenModel, first_four: list[float]) -> None:
+    assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(first_four, abs=1e-3)
+
+
 @pytest.fixture
 def store(tmp_path: Path) -> Store:
-    shutil.copytree(SAMPLE, tmp_path / "store")
-    return Store(tmp_path / "store")
+    return copied(SAMPLE.name, tmp_path)
 
 
 def test_models_are_found_with_their_hashes_and_whole_blobs(store: Store) -> None:
@@ -78,8 +93,7 @@ def test_they_are_listed(store: Store, capsys: pytest.CaptureFixture[str]) -> No
 def test_they_decode_the_same_tokens(store: Store) -> None:
     answers = {}
     for manifest in store.models():
-        model = OpenModel(manifest, store)
-        model.hold_everything()
+        model = held(manifest, store)
         tokens = list(PROMPT)
         for _ in ANSWERS[manifest.hash]:
             tokens.append(int(logits_of(model, tokens, [len(tokens) - 1])[0].argmax()))
@@ -105,22 +119,17 @@ def test_the_same_source_still_becomes_the_same_model(
     ],
 )
 def test_sliced_and_tiled_models_keep_their_hash_and_logits(tmp_path, sample, hash_start, logits):
-    store = Store(shutil.copytree(SAMPLE.with_name(sample), tmp_path / "store"))
+    store = copied(sample, tmp_path)
     manifest = store.manifest("moe")
     assert (manifest.hash[:16], manifest.shape.slices) == (hash_start, 2)
-    model = OpenModel(manifest, store)
-    model.hold_everything()
-    assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
+    assert_logits(held(manifest, store), logits)
 
 
 def test_a_striped_model_keeps_its_hash_and_logits(tmp_path: Path) -> None:
-    store = Store(shutil.copytree(SAMPLE.with_name("format-4"), tmp_path / "store"))
+    store = copied("format-4", tmp_path)
     manifest = store.manifest("moe")
     assert (manifest.hash[:16], manifest.shape.stripes) == ("00331eb6df65940d", 3)
-    model = OpenModel(manifest, store, kv_bits=16)  # as when these logits were recorded
-    model.hold_everything()
-    logits = [-0.0665, -0.1783, -0.1859, -0.0101]
-    assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
+    assert_logits(held(manifest, store, kv_bits=16), [-0.0665, -0.1783, -0.1859, -0.0101])
 
 
 @pytest.mark.parametrize(
@@ -132,36 +141,30 @@ def test_a_striped_model_keeps_its_hash_and_logits(tmp_path: Path) -> None:
     ],
 )
 def test_models_whose_layers_differ_keep_their_hash_and_logits(tmp_path, name, hash_start, logits):
-    store = Store(shutil.copytree(SAMPLE.with_name("format-5"), tmp_path / "store"))
+    store = copied("format-5", tmp_path)
     manifest = store.manifest(name)
     assert (manifest.hash[:16], manifest.format) == (hash_start, 5)
-    model = OpenModel(manifest, store, kv_bits=16)  # as when these logits were recorded
-    model.hold_everything()
-    assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
+    assert_logits(held(manifest, store, kv_bits=16), logits)
 
 
 @pytest.mark.parametrize(("sample", "name"), [("format-4", "moe"), ("format-5", "qwen3_5_moe")])
 def test_stored_models_get_the_8_bit_cache_without_a_new_import(tmp_path, sample, name) -> None:
-    store = Store(shutil.copytree(SAMPLE.with_name(sample), tmp_path / "store"))
-    default, wide = (OpenModel(store.manifest(name), store, kv_bits=n) for n in ("auto", 16))
-    default.hold_everything()
-    wide.hold_everything()
+    store = copied(sample, tmp_path)
+    default, wide = (held(store.manifest(name), store, kv_bits=n) for n in ("auto", 16))
     found, wanted = (logits_of(model, PROMPT, [2])[0] for model in (default, wide))
     assert 0 < (found - wanted).std() < 0.05 * wanted.std()
 
 
 def test_a_model_with_streams_keeps_its_hash_and_logits(tmp_path: Path) -> None:
-    store = Store(shutil.copytree(SAMPLE.with_name("format-6"), tmp_path / "store"))
+    store = copied("format-6", tmp_path)
     manifest = store.manifest("qwen4_moe")
     assert (manifest.hash[:16], manifest.format) == ("5cf6f5c816d61970", 6)
     store.verify(manifest.blobs())
-    model = OpenModel(manifest, store)
-    model.hold_everything()
+    model = held(manifest, store)
     model.draft_head.assigned = model.demand.last_layer(model.demand.all_lots)
     model.load_draft_head()
     assert model.draft_head.bytes
-    logits = [-0.202, 0.838, 0.311, -0.739]
-    assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
+    assert_logits(model, [-0.202, 0.838, 0.311, -0.739])
 
 
 @pytest.mark.parametrize(
@@ -171,32 +174,23 @@ def test_a_model_with_streams_keeps_its_hash_and_logits(tmp_path: Path) -> None:
 def test_types_of_1_to_3_bits_open_widened_and_in_their_own_size(
     tmp_path: Path, sample: str, hash_start: str, number: int
 ) -> None:
-    store = Store(shutil.copytree(SAMPLE.with_name(sample), tmp_path / "store"))
+    store = copied(sample, tmp_path)
     manifest = store.manifest("low")
     assert (manifest.hash[:16], manifest.format) == (hash_start, number)
     assert quantization(manifest) == "IQ3_XXS"
-    model = OpenModel(manifest, store, kv_bits=16)
-    model.hold_everything()
-    logits = [0.2885, -0.7839, -0.6946, 0.1937]
-    assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
+    assert_logits(held(manifest, store, kv_bits=16), [0.2885, -0.7839, -0.6946, 0.1937])
 
 
 def test_a_dense_model_with_post_norms_keeps_its_hash_and_logits(tmp_path: Path) -> None:
-    store = Store(shutil.copytree(SAMPLE.with_name("format-8"), tmp_path / "store"))
+    store = copied("format-8", tmp_path)
     manifest = store.manifest("gemma3")
     assert (manifest.hash[:16], manifest.format) == ("586398a5aa06dd98", 8)
     assert manifest.suppress_tokens == (7,)
-    model = OpenModel(manifest, store)
-    model.hold_everything()
-    logits = [-2.9131, -6.0101, -1.9206, 4.4248]
-    assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
+    assert_logits(held(manifest, store), [-2.9131, -6.0101, -1.9206, 4.4248])
 
 
 def test_a_model_with_a_tail_keeps_its_hash_and_logits(tmp_path: Path) -> None:
-    store = Store(shutil.copytree(SAMPLE.with_name("format-9"), tmp_path / "store"))
+    store = copied("format-9", tmp_path)
     manifest = store.manifest("edge")
     assert (manifest.hash[:16], manifest.format) == ("4837bb85b5f7112e", 9)
-    model = OpenModel(manifest, store)
-    model.hold_everything()
-    logits = [-0.594, -0.6482, 0.3324, 0.2329]
-    assert logits_of(model, PROMPT, [2])[0][:4] == pytest.approx(logits, abs=1e-3)
+    assert_logits(held(manifest, store), [-0.594, -0.6482, 0.3324, 0.2329])

@@ -13,31 +13,26 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.errors import BadChecksum, BadModelFile, DiskFull, ModelError, UnknownModel
-from coeld.store.manifest import Manifest
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store, default_store, free_bytes
 from tests.fakes.fake_model import install
 from tests.harness.damage import damage
 
-Imported = tuple[Store, Manifest]
-
 
 @pytest.fixture
-def copy(imported: Imported, tmp_path: Path) -> Imported:
+def store(tiny_store: Store, tmp_path: Path) -> Store:
     """A store that a test may change."""
-    shutil.copytree(imported[0].root, tmp_path / "store")
-    return Store(tmp_path / "store"), imported[1]
+    return Store(shutil.copytree(tiny_store.root, tmp_path / "store"))
 
 
 def rot(store: Store, ref: BlobRef) -> None:
     damage(store.blob_path(ref), "flipped", Random(0))
 
 
-def test_a_manifest_comes_back_as_it_was_saved(imported: Imported) -> None:
-    store, manifest = imported
-    assert store.manifest("tiny") == manifest
-    assert store.models() == [manifest]
-    store.verify(manifest.blobs())
+def test_a_manifest_comes_back_as_it_was_saved(tiny_store, tiny) -> None:
+    assert tiny_store.manifest("tiny") == tiny
+    assert tiny_store.models() == [tiny]
+    tiny_store.verify(tiny.blobs())
 
 
 def test_nothing_is_installed_in_a_directory_that_does_not_exist(tmp_path: Path) -> None:
@@ -50,30 +45,28 @@ def test_nothing_is_installed_in_a_directory_that_does_not_exist(tmp_path: Path)
     assert not store.root.exists()
 
 
-def test_an_unknown_name_is_answered_with_the_known_ones(imported: Imported) -> None:
+def test_an_unknown_name_is_answered_with_the_known_ones(tiny_store: Store) -> None:
     with pytest.raises(UnknownModel, match=r"'huge'.*installed: tiny"):
-        imported[0].manifest("huge")
+        tiny_store.manifest("huge")
 
 
 @pytest.mark.parametrize("name", ["", "../tiny", "a/b", "Tiny", ".hidden", "a" * 65, "a\n", "ä"])
-def test_a_name_cannot_leave_the_folder(imported: Imported, name: str) -> None:
+def test_a_name_cannot_leave_the_folder(tiny_store: Store, name: str) -> None:
     with pytest.raises(ModelError, match="cannot be the name"):
-        imported[0].manifest(name)
+        tiny_store.manifest(name)
 
 
-def test_weights_are_views_of_the_file_and_cannot_be_written(imported: Imported) -> None:
-    store, manifest = imported
-    for ref in (manifest.head, manifest.trunk[0], manifest.experts[1][7]):
-        for name, view in store.tensors(ref).items():
+def test_weights_are_views_of_the_file_and_cannot_be_written(tiny_store, tiny) -> None:
+    for ref in (tiny.head, tiny.trunk[0], tiny.experts[1][7]):
+        for name, view in tiny_store.tensors(ref).items():
             assert view.shape == ref.tensors[name].shape
             assert not view.flags.owndata
             assert not view.flags.writeable
             assert view.ctypes.data % 64 == 0
 
 
-def test_a_blob_of_the_wrong_size_is_not_here(copy: Imported) -> None:
-    store, manifest = copy
-    ref = manifest.experts[0][0]
+def test_a_blob_of_the_wrong_size_is_not_here(store, tiny) -> None:
+    ref = tiny.experts[0][0]
     path = store.blob_path(ref)
     path.chmod(0o644)
     path.write_bytes(path.read_bytes()[:-1])
@@ -83,62 +76,56 @@ def test_a_blob_of_the_wrong_size_is_not_here(copy: Imported) -> None:
 
 
 @pytest.mark.parametrize("harm", [rot, lambda store, ref: store.blob_path(ref).unlink()])
-def test_a_damaged_blob_is_named_and_removed_so_that_it_can_come_again(copy, harm) -> None:
-    store, manifest = copy
-    bad, good = manifest.experts[0][3], manifest.experts[0][4]
+def test_a_damaged_blob_is_named_and_removed_so_that_it_can_come_again(store, tiny, harm) -> None:
+    bad, good = tiny.experts[0][3], tiny.experts[0][4]
     data = store.blob_path(bad).read_bytes()
     harm(store, bad)
     with pytest.raises(BadChecksum, match=f"{bad.sha256} is missing or damaged"):
         store.verify([good, bad])
     assert (store.has(good), store.has(bad)) == (True, False)
     store.put(data)
-    store.verify(manifest.blobs())
+    store.verify(tiny.blobs())
 
 
-def test_no_blob_is_removed_from_a_store_that_another_process_changes(copy: Imported) -> None:
-    store, manifest = copy
-    rot(store, manifest.head)
+def test_no_blob_is_removed_from_a_store_that_another_process_changes(store, tiny) -> None:
+    rot(store, tiny.head)
     with Store(store.root).lock(), pytest.raises(BadChecksum):
-        store.verify([manifest.head])
-    assert store.has(manifest.head)
+        store.verify([tiny.head])
+    assert store.has(tiny.head)
     with pytest.raises(BadChecksum):
-        store.verify([manifest.head])
-    assert not store.has(manifest.head)
+        store.verify([tiny.head])
+    assert not store.has(tiny.head)
 
 
-def test_storing_a_blob_again_mends_it(copy: Imported) -> None:
-    store, manifest = copy
-    data = store.blob_path(manifest.head).read_bytes()
-    rot(store, manifest.head)
-    assert store.put(data).sha256 == manifest.head.sha256
-    store.verify([manifest.head])
+def test_storing_a_blob_again_mends_it(store, tiny) -> None:
+    data = store.blob_path(tiny.head).read_bytes()
+    rot(store, tiny.head)
+    assert store.put(data).sha256 == tiny.head.sha256
+    store.verify([tiny.head])
 
 
-def test_removing_a_model_keeps_what_another_one_shares(copy: Imported) -> None:
-    store, manifest = copy
+def test_removing_a_model_keeps_what_another_one_shares(store, tiny) -> None:
     own = store.put(b"{{ messages }}")
-    store.save(replace(manifest, name="other", chat_template=own))
+    store.save(replace(tiny, name="other", chat_template=own))
     store.remove("tiny")
     assert store.names() == ["other"]
     store.verify(store.manifest("other").blobs())
-    assert manifest.chat_template is not None
-    assert not store.has(manifest.chat_template)
+    assert tiny.chat_template is not None
+    assert not store.has(tiny.chat_template)
     store.remove("other")
     assert list((store.root / "blobs").iterdir()) == []
 
 
-def test_blobs_of_a_damaged_neighbour_are_not_collected(copy: Imported) -> None:
-    store, manifest = copy
+def test_blobs_of_a_damaged_neighbour_are_not_collected(store, tiny) -> None:
     (store.root / "models" / "damaged.json").write_text("{")
     with pytest.raises(ModelError, match="kept"):
         store.remove("tiny")
-    assert store.has(manifest.head)
+    assert store.has(tiny.head)
     store.remove("damaged")
-    assert not store.has(manifest.head)
+    assert not store.has(tiny.head)
 
 
-def test_blobs_are_read_only_and_stored_once(copy: Imported) -> None:
-    store, _ = copy
+def test_blobs_are_read_only_and_stored_once(store: Store) -> None:
     ref = store.put(b"hello")
     path = store.blob_path(ref)
     before = path.stat()
@@ -147,8 +134,7 @@ def test_blobs_are_read_only_and_stored_once(copy: Imported) -> None:
     assert path.stat().st_ino == before.st_ino
 
 
-def test_a_half_written_blob_is_replaced(copy: Imported) -> None:
-    store, _ = copy
+def test_a_half_written_blob_is_replaced(store: Store) -> None:
     path = store.blob_path(store.put(b"hello"))
     path.chmod(0o644)
     path.write_bytes(b"he")
@@ -156,8 +142,7 @@ def test_a_half_written_blob_is_replaced(copy: Imported) -> None:
     assert path.read_bytes() == b"hello"
 
 
-def test_two_changes_at_once_are_refused(copy: Imported) -> None:
-    store, _ = copy
+def test_two_changes_at_once_are_refused(store: Store) -> None:
     with (
         store.lock(),
         pytest.raises(ModelError, match="another coeld process"),
@@ -168,8 +153,7 @@ def test_two_changes_at_once_are_refused(copy: Imported) -> None:
         pass
 
 
-def test_taking_the_lock_clears_what_a_killed_process_left(copy: Imported) -> None:
-    store, _ = copy
+def test_taking_the_lock_clears_what_a_killed_process_left(store: Store) -> None:
     (store.partial / "file.tmp").write_text("half")
     (store.partial / "folder.tmp").mkdir()
     (store.partial / "folder.tmp" / "file").write_text("half")
@@ -212,18 +196,17 @@ def test_a_store_without_an_order_keeps_that_of_its_file_times(tmp_path: Path) -
     assert store.in_order() == ["z", "a"]
 
 
-def test_a_store_that_vanishes_is_not_made_again(copy: Imported) -> None:
-    store, manifest = copy
-    store.manifest(manifest.name)
+def test_a_store_that_vanishes_is_not_made_again(store, tiny) -> None:
+    store.manifest(tiny.name)
     away = store.root.rename(store.root.with_name("away"))
     store.root.mkdir()
-    for action in (store.names, store.create, lambda: store.save(manifest)):
+    for action in (store.names, store.create, lambda: store.save(tiny)):
         with pytest.raises(ModelError, match=r"is gone.*Mount its disk"):
             action()
-    store.remove_damaged(manifest.blobs())
+    store.remove_damaged(tiny.blobs())
     assert [*store.root.iterdir()] == []
     away.replace(store.root)
-    assert store.names() == [manifest.name]
+    assert store.names() == [tiny.name]
 
 
 @pytest.mark.parametrize("link", ["disk", "disk/store", "disk/store/blobs"])
@@ -267,17 +250,15 @@ def test_the_agent_can_use_the_store_without_numpy() -> None:
     assert run.returncode == 0
 
 
-def test_a_manifest_under_another_name_is_damaged(copy: Imported) -> None:
-    store, _ = copy
+def test_a_manifest_under_another_name_is_damaged(store: Store) -> None:
     models = store.root / "models"
     (models / "stolen.json").write_text((models / "tiny.json").read_text())
     with pytest.raises(BadModelFile, match="manifest of 'tiny'"):
         store.manifest("stolen")
 
 
-def test_views_hold_little_endian_numbers(imported: Imported) -> None:
-    store, manifest = imported
-    views = store.tensors(manifest.head)
+def test_views_hold_little_endian_numbers(tiny_store, tiny) -> None:
+    views = tiny_store.tensors(tiny.head)
     assert views["norm"].dtype == np.dtype("<f4")
     assert views["head.w"].dtype == np.uint8
 

@@ -25,26 +25,20 @@ def sample(kind: str, n: int = N) -> tuple[np.ndarray, Tiled]:
 
 
 @pytest.mark.parametrize("kind", ALL_TYPES)
-def test_values_equal_those_of_the_gguf_package(kind: str) -> None:
+def test_numpy_and_the_kernels_dequantize_to_the_values_of_the_gguf_package(kind: str) -> None:
     rows, matrix = sample(kind)
     order = np.random.default_rng(0).permutation(N)
     assert np.array_equal(dequantize(matrix, order), decoded(kind, rows)[order])
-
-
-@pytest.mark.parametrize("kind", ALL_TYPES)
-def test_the_kernels_dequantize_rows_to_the_same_bits(kind: str) -> None:
-    matrix = sample(kind)[1]._replace(multiplier=1.0)
-    order = np.random.default_rng(0).permutation(N)
     found = TiledRows(matrix.data, matrix.format, K).take(order.tolist())
-    assert found.tobytes() == dequantize(matrix, order).tobytes()
+    assert found.tobytes() == dequantize(matrix._replace(multiplier=1.0), order).tobytes()
     with pytest.raises(IndexError):
         TiledRows(matrix.data, matrix.format, K).take([16 * len(matrix.data)])
 
 
-@pytest.mark.parametrize("kind", ALL_TYPES)
-def test_types_grow_by_5_percent_at_most(kind: str) -> None:
-    rows, matrix = sample(kind, 32)
-    assert matrix.data.nbytes <= 1.05 * rows.nbytes
+def test_types_grow_by_5_percent_at_most() -> None:
+    for kind in ALL_TYPES:
+        rows, matrix = sample(kind, 32)
+        assert matrix.data.nbytes <= 1.05 * rows.nbytes, kind
 
 
 @pytest.mark.parametrize("kind", ALL_TYPES)

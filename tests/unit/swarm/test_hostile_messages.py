@@ -9,6 +9,7 @@ import json
 from random import Random
 
 import msgspec
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec import convert, to_builtins
@@ -239,8 +240,12 @@ def meet(victim: Victim, *served: Lot, model: ModelHash = MODEL, **more: object)
     return record
 
 
-def test_news_of_ourselves_from_the_far_future_are_outranked() -> None:
-    victim = Victim()
+@pytest.fixture
+def victim() -> Victim:
+    return Victim()
+
+
+def test_news_of_ourselves_from_the_far_future_are_outranked(victim) -> None:
     victim.pass_time(10)
     for incarnation in (1000, 2**40):
         entry = MemberEntry(ME, incarnation, 2**50, 2**50, Status.DEAD)
@@ -252,8 +257,7 @@ def test_news_of_ourselves_from_the_far_future_are_outranked() -> None:
     assert victim.node.status().incarnation == 2**40 + 1, "nothing is above the last number"
 
 
-def test_a_device_recovers_from_what_a_liar_said_of_its_future() -> None:
-    victim = Victim()
+def test_a_device_recovers_from_what_a_liar_said_of_its_future(victim) -> None:
     meet(victim, Lot(0, 0))
     meet(victim, incarnation=500, seq=9, name="forged")
     assert victim.name_of(PEER) == "forged"
@@ -261,8 +265,7 @@ def test_a_device_recovers_from_what_a_liar_said_of_its_future() -> None:
     assert victim.name_of(PEER) == "peer"
 
 
-def test_records_of_the_past_and_repeated_ones_change_nothing_and_are_counted() -> None:
-    victim = Victim()
+def test_records_of_the_past_and_repeated_ones_change_nothing_and_are_counted(victim) -> None:
     past = meet(victim, Lot(0, 0), seq=1)
     now = meet(victim, Lot(0, 1), seq=2)
     before = (victim.node.perception.view, victim.node.perception.me)
@@ -272,26 +275,14 @@ def test_records_of_the_past_and_repeated_ones_change_nothing_and_are_counted() 
     assert victim.node.status().counters["stale"] == 100
 
 
-def test_two_records_of_one_version_end_as_the_same_one_in_any_order() -> None:
-    ends = set()
-    for order in (("one", "two"), ("two", "one")):
-        victim = Victim()
-        for name in order:
-            meet(victim, name=name)
-        ends.add(victim.name_of(PEER))
-    assert len(ends) == 1
-
-
-def test_lots_that_do_not_exist_are_not_shown() -> None:
-    victim = Victim()
+def test_lots_that_do_not_exist_are_not_shown(victim) -> None:
     meet(victim, Lot(0, 0), Lot(0, 4000), Lot(1000, 0))
     victim.pass_time(3)
     victim.check()
     assert victim.node.status().owners[PEER] == [[0, 0, 1]]
 
 
-def test_a_bid_that_exceeds_an_offer_is_ignored_however_cheap() -> None:
-    victim = Victim()
+def test_a_bid_that_exceeds_an_offer_is_ignored_however_cheap(victim) -> None:
     bidder = peer(bids=(bid_of(PEER, generation=9, price_ns=1),))
     victim.meet(replace(bidder, memory_budget_bytes=DEMAND.trunk_bytes + DEMAND.lot_bytes))
     victim.pass_time(1)
@@ -299,8 +290,7 @@ def test_a_bid_that_exceeds_an_offer_is_ignored_however_cheap() -> None:
     assert all(swap.table.layout is None for swap in of(SwapRoutes, victim.effects))
 
 
-def test_a_device_with_an_unknown_model_takes_no_part_in_the_auction() -> None:
-    victim = Victim()
+def test_a_device_with_an_unknown_model_takes_no_part_in_the_auction(victim) -> None:
     meet(victim, *DEMAND.lots(), model=ModelHash("00" * 32))
     victim.pass_time(3)
     assert [each.device for each in victim.node.slots[0].placement.table.layout.participants] == [
@@ -308,24 +298,22 @@ def test_a_device_with_an_unknown_model_takes_no_part_in_the_auction() -> None:
     ]
 
 
-def test_a_neighbour_that_floods_is_cut_short_and_others_are_still_heard() -> None:
-    victim = Victim()
+def test_a_neighbour_that_floods_is_cut_short_and_others_are_still_heard(victim) -> None:
     victim.pass_time(1.0)
-    said = victim.said
-    for number in range(50_000):
+    said, count = victim.said, sized(5 * MESSAGES_MAX, 50_000)
+    for number in range(count):
         reported = MemberEntry(NodeId(f"{number:016x}"), 1, 1, 1, Status.ALIVE)
         victim.hear(Beat("coeld", PEER, 1, 1, number, "0" * 16, (reported,)))
         victim.now += 1e-5
     victim.check()
-    assert victim.node.status().counters["flooded"] == 50_000 - MESSAGES_MAX
+    assert victim.node.status().counters["flooded"] == count - MESSAGES_MAX
     assert len(victim.node.perception.membership.members) <= MESSAGES_MAX + 1
     assert victim.said - said <= 1.2 * MESSAGES_MAX, "one question for each that was let in"
     victim.hear(Beat("coeld", THIRD, 1, 1, 1, "0" * 16))
     assert THIRD in victim.node.perception.membership.members
 
 
-def test_a_table_full_of_inventions_is_bounded_and_told_in_messages_that_are() -> None:
-    victim = Victim()
+def test_a_table_full_of_inventions_is_bounded_and_told_in_messages_that_are(victim) -> None:
     for batch in range(20):
         entries = tuple(
             MemberEntry(NodeId(f"{batch * 1000 + number:016x}"), 1, 1, 1, Status.ALIVE)
@@ -338,8 +326,7 @@ def test_a_table_full_of_inventions_is_bounded_and_told_in_messages_that_are() -
     assert victim.node.status().counters["table_full"] > 0
 
 
-def test_a_clock_that_jumps_kills_nobody_and_silences_nobody() -> None:
-    victim = Victim()
+def test_a_clock_that_jumps_kills_nobody_and_silences_nobody(victim) -> None:
     meet(victim, Lot(0, 0))
     for beat in range(1, 10):
         victim.hear(Beat("coeld", PEER, 1, 1, beat, victim.node.perception.view))

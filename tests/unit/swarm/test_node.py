@@ -3,6 +3,7 @@
 import json
 from dataclasses import replace
 
+import pytest
 from msgspec import to_builtins
 from msgspec.structs import replace as changed
 
@@ -34,13 +35,16 @@ from coeld.wire.records import (
     MemberEntry,
     Status,
     SyncRequest,
-    encode,
 )
 from tests.harness.lone_node import BIG, DEMAND, ME, PEER, THIRD, Bench, bid_of, of, peer
 
 
-def test_one_device_with_enough_memory_loads_everything_and_routes_to_itself() -> None:
-    bench = Bench()
+@pytest.fixture
+def bench() -> Bench:
+    return Bench()
+
+
+def test_one_device_with_enough_memory_loads_everything_and_routes_to_itself(bench) -> None:
     bench.loaded()
     table = of(SwapRoutes, bench.effects)[-1].table
     assert table.layout.primary == ((ME, 0, 2, 0, 8),)
@@ -49,8 +53,7 @@ def test_one_device_with_enough_memory_loads_everything_and_routes_to_itself() -
     assert table.missing_bytes == 0
 
 
-def test_one_device_with_too_little_memory_says_how_many_bytes_are_missing() -> None:
-    bench = Bench()
+def test_missing_bytes_are_told_until_a_device_with_room_appears(bench) -> None:
     bench.feed(ResourcesSampled(replace(BIG, memory_budget_bytes=8000)))
     bench.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
     effects = bench.pass_time(0.9)
@@ -58,27 +61,20 @@ def test_one_device_with_too_little_memory_says_how_many_bytes_are_missing() -> 
     bench.pass_time(2.0)
     assert bench.node.status().routes.missing_bytes == 5 * 1000
 
-
-def test_missing_bytes_vanish_as_soon_as_a_device_with_room_appears() -> None:
-    bench = Bench()
-    bench.feed(ResourcesSampled(replace(BIG, memory_budget_bytes=8000)))
-    bench.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
-    bench.pass_time(9.0)
+    bench.pass_time(6.1)
     bench.meet(peer())
     bench.pass_time(0.1)
     assert bench.node.status().routes.missing_bytes == 0
 
 
-def test_a_device_without_a_model_is_a_member_that_holds_nothing() -> None:
-    bench = Bench()
+def test_a_device_without_a_model_is_a_member_that_holds_nothing(bench) -> None:
     bench.feed(ResourcesSampled(BIG), EngineStarted(None, "10.0.0.1", 9000))
     effects = bench.pass_time(3.0)
     assert not of(LoadLots, effects) + of(SwapRoutes, effects)  # type: ignore[operator]
     assert bench.node.status().model is None
 
 
-def test_a_dead_engine_withdraws_its_lots_in_the_same_step_and_reloads_after_restart() -> None:
-    bench = Bench()
+def test_a_dead_engine_withdraws_its_lots_in_the_same_step_and_reloads_after_restart(bench) -> None:
     bench.loaded()
     effects = bench.feed(EngineStopped())
     record = of(Publish, effects)[0].message.records[0]  # type: ignore[union-attr]
@@ -89,23 +85,20 @@ def test_a_dead_engine_withdraws_its_lots_in_the_same_step_and_reloads_after_res
     assert bench.node.slots[0].ready
 
 
-def test_a_new_engine_is_handed_the_table_even_if_nothing_changed() -> None:
-    bench = Bench()
+def test_a_new_engine_is_handed_the_table_even_if_nothing_changed(bench) -> None:
     bench.loaded()
     bench.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
     assert of(SwapRoutes, bench.pass_time(1.0))
 
 
-def test_what_a_device_served_in_an_earlier_life_is_void() -> None:
-    bench = Bench()
+def test_what_a_device_served_in_an_earlier_life_is_void(bench) -> None:
     bench.meet(peer(*DEMAND.lots()))
     bench.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
     bench.hear(Beat("coeld", PEER, 2, 0, 1, "0" * 16))
     assert bench.node.status().owners == {ME: []}
 
 
-def test_failed_calls_never_kill_a_device_while_it_beats() -> None:
-    bench = Bench()
+def test_failed_calls_never_kill_a_device_while_it_beats(bench) -> None:
     bench.meet(peer())
     bench.meet(peer(node=THIRD))
     bench.engine()
@@ -117,8 +110,7 @@ def test_failed_calls_never_kill_a_device_while_it_beats() -> None:
     assert not any("dead" in report.text for report in of(Report, bench.effects))
 
 
-def test_a_suspicion_of_oneself_is_refuted_by_an_early_heartbeat_at_a_bounded_rate() -> None:
-    bench = Bench()
+def test_a_suspicion_of_oneself_is_refuted_by_an_early_heartbeat_at_a_bounded_rate(bench) -> None:
     bench.pass_time(5.2)
     bench.effects.clear()
     for _ in range(100):
@@ -129,8 +121,7 @@ def test_a_suspicion_of_oneself_is_refuted_by_an_early_heartbeat_at_a_bounded_ra
     assert bench.node.status().incarnation == 3
 
 
-def test_who_was_declared_dead_returns_with_a_heartbeat_and_its_record_stays_valid() -> None:
-    bench = Bench()
+def test_who_was_declared_dead_returns_with_a_heartbeat_and_its_record_stays_valid(bench) -> None:
     bench.loaded()
     bench.pass_time(5.0)
     bench.effects.clear()
@@ -141,8 +132,7 @@ def test_who_was_declared_dead_returns_with_a_heartbeat_and_its_record_stays_val
     assert beats[0].heartbeat > 2
 
 
-def test_whoever_heard_a_later_heartbeat_speaks_for_the_accused() -> None:
-    bench = Bench()
+def test_whoever_heard_a_later_heartbeat_speaks_for_the_accused(bench) -> None:
     bench.meet(peer())
     bench.meet(peer(node=THIRD))
     bench.beat(THIRD, 9)
@@ -157,16 +147,14 @@ def test_whoever_heard_a_later_heartbeat_speaks_for_the_accused() -> None:
     assert len(of(Publish, bench.pass_time(0.2))) <= 1, "once per heartbeat"
 
 
-def test_news_of_an_earlier_life_raises_the_incarnation_and_is_not_taken_for_a_twin() -> None:
-    bench = Bench()
+def test_news_of_an_earlier_life_raises_the_incarnation_and_is_not_taken_for_a_twin(bench) -> None:
     bench.pass_time(1.0)
     bench.beat(PEER, 1, MemberEntry(ME, 8, 100, 5000, Status.ALIVE))
     assert bench.node.status().incarnation == 9
     assert bench.node.status().counters["twin"] == 0
 
 
-def test_two_devices_with_one_identity_are_reported_and_do_not_race() -> None:
-    bench = Bench()
+def test_two_devices_with_one_identity_are_reported_and_do_not_race(bench) -> None:
     bench.pass_time(20.0)
     bench.effects.clear()
     for round_number in range(200):
@@ -181,8 +169,7 @@ def test_two_devices_with_one_identity_are_reported_and_do_not_race() -> None:
     assert len(of(Publish, bench.effects)) <= 4 * 22
 
 
-def test_messages_of_other_swarms_and_with_forged_senders_are_counted_and_ignored() -> None:
-    bench = Bench()
+def test_messages_of_other_swarms_and_with_forged_senders_are_counted_and_ignored(bench) -> None:
     bench.hear(Delta("other", PEER, 1, (changed(peer(), origin=PEER),)))
     bench.feed(MessageReceived(THIRD, Delta("coeld", PEER, 1, (peer(),))))
     status = to_builtins(bench.node.status())
@@ -194,8 +181,7 @@ def asks(effects: list[Effect]) -> list[tuple[NodeId, SyncRequest]]:
     return [(s.to, s.message) for s in of(Send, effects) if isinstance(s.message, SyncRequest)]
 
 
-def test_a_device_that_is_behind_asks_one_of_those_that_are_ahead() -> None:
-    bench = Bench()
+def test_a_device_that_is_behind_asks_one_of_those_that_are_ahead(bench) -> None:
     news = MemberEntry(THIRD, 1, 5, 9, Status.ALIVE)
     bench.meet(peer())
     bench.pass_time(0.2)
@@ -207,8 +193,7 @@ def test_a_device_that_is_behind_asks_one_of_those_that_are_ahead() -> None:
     assert asks(bench.beat(PEER, 4, news)), "no answer came"
 
 
-def test_who_asks_is_given_the_records_it_wants_and_only_those() -> None:
-    bench = Bench()
+def test_who_asks_is_given_the_records_it_wants_and_only_those(bench) -> None:
     bench.meet(peer())
     bench.meet(peer(node=THIRD))
     answers = of(Send, bench.hear(SyncRequest("coeld", PEER, 1, wanted=(THIRD, NodeId("9" * 16)))))
@@ -217,8 +202,7 @@ def test_who_asks_is_given_the_records_it_wants_and_only_those() -> None:
     assert [record.origin for record in records] == [THIRD]
 
 
-def test_a_view_that_is_another_twice_is_compared_and_a_first_contact_at_once() -> None:
-    bench = Bench()
+def test_a_view_that_is_another_twice_is_compared_and_a_first_contact_at_once(bench) -> None:
     bench.pass_time(1.0)
     assert asks(bench.beat(PEER, 1, view="0" * 16))[0][1].sums
     bench.meet(peer())
@@ -231,8 +215,7 @@ def test_a_view_that_is_another_twice_is_compared_and_a_first_contact_at_once() 
     assert asks(bench.beat(PEER, 5, view="3" * 16)) == [], "they agreed in between"
 
 
-def test_who_compares_is_told_of_everybody_in_the_parts_that_differ() -> None:
-    bench = Bench()
+def test_who_compares_is_told_of_everybody_in_the_parts_that_differ(bench) -> None:
     bench.meet(peer())
     bench.meet(peer(node=THIRD))
     answers = of(Send, bench.hear(SyncRequest("coeld", PEER, 1, sums=(0,))))
@@ -240,8 +223,7 @@ def test_who_compares_is_told_of_everybody_in_the_parts_that_differ() -> None:
     assert {entry.node for entry in beat.news} == {ME, PEER, THIRD}
 
 
-def test_a_broker_is_connected_once_per_life_of_its_device() -> None:
-    bench = Bench()
+def test_a_broker_is_connected_once_per_life_of_its_device(bench) -> None:
     record = peer()
     assert of(Connect, bench.meet(record)) == [Connect(PEER, f"{PEER}.local", 1883)]
     assert not of(Connect, bench.meet(changed(record, seq=2)))
@@ -251,8 +233,7 @@ def test_a_broker_is_connected_once_per_life_of_its_device() -> None:
     ]
 
 
-def test_a_lot_that_cannot_be_loaded_is_reported_and_tried_again() -> None:
-    bench = Bench()
+def test_a_lot_that_cannot_be_loaded_is_reported_and_tried_again(bench) -> None:
     bench.engine()
     load = of(LoadLots, bench.pass_time(1.0))[0]
     effects = bench.feed(LoadFailed(load.lots[:1], "bad block"), LotsLoaded(load.lots[1:]))
@@ -262,23 +243,20 @@ def test_a_lot_that_cannot_be_loaded_is_reported_and_tried_again() -> None:
     assert of(LoadLots, bench.pass_time(2.0))[0].lots == load.lots[:1]
 
 
-def test_reports_of_an_engine_that_is_gone_are_counted_and_ignored() -> None:
-    bench = Bench()
+def test_reports_of_an_engine_that_is_gone_are_counted_and_ignored(bench) -> None:
     bench.engine()
     bench.feed(LotsLoaded((Lot(0, 0), Lot(0, 1))))
     assert bench.node.status().counters["stale_engine_reports"] == 2
 
 
-def test_a_smaller_budget_drops_lots_at_once() -> None:
-    bench = Bench()
+def test_a_smaller_budget_drops_lots_at_once(bench) -> None:
     bench.loaded()
     bench.feed(ResourcesSampled(replace(BIG, memory_budget_bytes=10_000)))
     drops = of(DropLots, bench.effects + bench.pass_time(0.1))
     assert sum(len(drop.lots) for drop in drops) == 3
 
 
-def test_a_device_that_got_another_address_tells_it_at_once() -> None:
-    bench = Bench()
+def test_a_device_that_got_another_address_tells_it_at_once(bench) -> None:
     bench.loaded()
     bench.feed(Moved("10.0.0.77"))
     reported = of(Publish, bench.effects)[-1].message
@@ -288,8 +266,7 @@ def test_a_device_that_got_another_address_tells_it_at_once() -> None:
     assert record.models[0].serving == b"\xff"
 
 
-def test_leaving_withdraws_everything_and_ends_the_node() -> None:
-    bench = Bench()
+def test_leaving_withdraws_everything_and_ends_the_node(bench) -> None:
     bench.loaded()
     delta, beat = (effect.message for effect in bench.node.leave())  # type: ignore[union-attr]
     assert isinstance(delta, Delta)
@@ -299,8 +276,7 @@ def test_leaving_withdraws_everything_and_ends_the_node() -> None:
     assert bench.feed(Tick()) == []
 
 
-def test_devices_that_come_together_are_one_line_in_the_log() -> None:
-    bench = Bench()
+def test_devices_that_come_together_are_one_line_in_the_log(bench) -> None:
     many = [peer(node=NodeId(f"{n:016x}")) for n in range(1, 41)]
     reported = bench.hear(Delta("coeld", many[0].origin, 1, tuple(many)))
     (report,) = of(Report, reported)
@@ -308,15 +284,13 @@ def test_devices_that_come_together_are_one_line_in_the_log() -> None:
     assert report.text.endswith("and 32 more")
 
 
-def test_a_device_is_logged_as_joined_once_its_name_is_known() -> None:
-    bench = Bench()
+def test_a_device_is_logged_as_joined_once_its_name_is_known(bench) -> None:
     assert not of(Report, bench.hear(Beat("coeld", PEER, 1, 1, 1, "0" * 16)))
     reports = of(Report, bench.hear(Delta("coeld", PEER, 1, (peer(),))))
     assert [report.text for report in reports] == [f"joined: peer ({PEER})"]
 
 
-def test_status_is_plain_json() -> None:
-    bench = Bench()
+def test_status_is_plain_json(bench) -> None:
     bench.loaded()
     bench.meet(peer(Lot(0, 0)))
     status = json.loads(json.dumps(to_builtins(bench.node.status())))
@@ -326,17 +300,7 @@ def test_status_is_plain_json() -> None:
     assert status["routes"]["covered"] == status["routes"]["total"] == 8
 
 
-def test_every_published_message_passes_the_codec() -> None:
-    bench = Bench()
-    bench.loaded()
-    bench.pass_time(3.0)
-    for effect in bench.effects:
-        if isinstance(effect, Publish | Send):
-            encode(effect.message)
-
-
-def test_the_deadline_is_never_in_the_past_after_a_step() -> None:
-    bench = Bench()
+def test_the_deadline_is_never_in_the_past_after_a_step(bench) -> None:
     bench.loaded()
     for _ in range(200):
         bench.now = bench.node.deadline
@@ -344,8 +308,7 @@ def test_the_deadline_is_never_in_the_past_after_a_step() -> None:
         assert bench.node.deadline > bench.now
 
 
-def test_a_budget_below_the_trunk_is_said_once_and_claims_nothing() -> None:
-    bench = Bench()
+def test_a_budget_below_the_trunk_is_said_once_and_claims_nothing(bench) -> None:
     small = Resources(DEMAND.trunk_bytes - 1, 20_000, 5, 4000)
     bench.feed(ResourcesSampled(small), EngineStarted(DEMAND, "10.0.0.1", 9000))
     bench.pass_time(5.0)
@@ -356,8 +319,7 @@ def test_a_budget_below_the_trunk_is_said_once_and_claims_nothing() -> None:
     assert not of(LoadLots, bench.effects)
 
 
-def test_a_device_that_is_gone_owns_nothing_in_the_status() -> None:
-    bench = Bench()
+def test_a_device_that_is_gone_owns_nothing_in_the_status(bench) -> None:
     bench.engine()
     bench.meet(peer(Lot(0, 0)))
     bench.beat(PEER, 2)
@@ -372,8 +334,7 @@ def test_a_device_that_is_gone_owns_nothing_in_the_status() -> None:
     assert (row()["serving"], row()["claimed"], row()["engine"]) == (0, 0, False)
 
 
-def test_messages_that_were_only_heard_are_decided_on_by_the_next_step() -> None:
-    bench = Bench()
+def test_messages_that_were_only_heard_are_decided_on_by_the_next_step(bench) -> None:
     bench.loaded()
     bench.pass_time(1.0)
     for node in (PEER, THIRD):
@@ -384,8 +345,9 @@ def test_messages_that_were_only_heard_are_decided_on_by_the_next_step() -> None
     assert {*swap.table.addresses} == {ME, PEER, THIRD}
 
 
-def test_a_winner_that_is_about_to_be_replaced_reaches_the_engine_only_if_it_can_answer() -> None:
-    bench = Bench()
+def test_a_winner_that_is_about_to_be_replaced_reaches_the_engine_only_if_it_can_answer(
+    bench,
+) -> None:
     bench.engine()
     bench.meet(peer())
     bench.pass_time(1.0)

@@ -16,6 +16,7 @@ from coeld.trust import join_token, swarm_key
 from coeld.trust.invitation import read_code
 from coeld.trust.join_token import PREFIX, TOKENS_MAX, check_room, new_token, parse
 from coeld.wire.shared_table import SharedTable
+from lab.sizes import sized
 
 SAMPLES = Path(__file__).parents[2] / "samples"
 TEXT = (SAMPLES / "tokens-1/token").read_text().strip()
@@ -73,7 +74,7 @@ def test_swarms_of_one_token_have_unrelated_keys_and_rank_by_age() -> None:
     assert sorted(swarms, key=lambda swarm: swarm.rank) == swarms
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(6, 20)))
 def test_records_merge_alike_in_any_order(seed: int) -> None:
     rng = Random(seed)
     records = [new_token(0, rng.randint(1, 30), False).record for _ in range(TOKENS_MAX + 8)]

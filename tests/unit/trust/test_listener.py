@@ -15,6 +15,7 @@ from coeld.trust import DATA, RENEW, listener
 from coeld.trust.credentials import HTTP, MQTT, Credentials, device_of
 from coeld.trust.listener import PENDING_PER_HOST_MAX, SwarmListener
 from lab.engines.trusted import member, running_listener, swarm
+from lab.waiting import WAIT_S
 
 KEY = swarm()
 
@@ -26,7 +27,7 @@ def opened(tmp_path: Path) -> Iterator[SwarmListener]:
 
 
 def connect(opened: SwarmListener, host: str = "127.0.0.1") -> socket.socket:
-    return socket.create_connection(("127.0.0.1", opened.port), 10, (host, 0))
+    return socket.create_connection(("127.0.0.1", opened.port), WAIT_S, (host, 0))
 
 
 def fetch_certificate(
@@ -187,5 +188,5 @@ def test_connections_and_a_new_key_reach_an_engine_whose_queue_was_full(tmp_path
 
     opened = SwarmListener("127.0.0.1", 0, member(tmp_path, KEY)[1])
     with contextlib.closing(opened), handover.listen(opened.engine) as engine:
-        engine.settimeout(10)
+        engine.settimeout(WAIT_S)
         assert sorted(asyncio.run(main(opened, engine))) == sorted([DATA, RENEW])

@@ -7,6 +7,7 @@ import pytest
 from coeld.errors import FrameError
 from coeld.trust.sealing import HEAD_BYTES, WINDOW, Sealer
 from lab.engines.trusted import swarm
+from lab.sizes import sized
 
 KEY = swarm()
 TOPIC = "coeld/1/home/all/0123456789abcdef"
@@ -37,7 +38,7 @@ def test_another_key_another_topic_and_any_altered_byte_are_refused() -> None:
             Sealer(KEY).open(TOPIC, sealed[:end])
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(4, 20)))
 def test_each_message_is_taken_once_in_any_order(seed: int) -> None:
     rng, one, other = Random(seed), Sealer(KEY), Sealer(KEY)
     sealed = [one.seal(TOPIC, b"%d" % number) for number in range(300)]

@@ -14,6 +14,7 @@ from coeld.swarm.deployment.cost import SUM_VALUE_COST, CostModel
 from coeld.swarm.deployment.fleet import LAN, Fleet, FleetDevice, FleetLink
 from coeld.swarm.deployment.price import times
 from coeld.wire.layout import Block, alone
+from lab.sizes import sized
 
 LAYERS = 16
 FIXED_NS = LAYERS * 6_000
@@ -39,7 +40,7 @@ def experts_ms(found: CostModel, stage) -> float:
     return found.stage(stage).experts / LAYERS / 1e6
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(sized(15, 30)))
 def test_the_busiest_rank_is_as_in_the_mean_of_all_choices(seed: int) -> None:
     rng = Random(seed)
     speeds, used = rng.choices([2000, 3000, 4500], k=rng.randint(2, 5)), rng.choice([2, 4, 8, 12])
@@ -166,7 +167,7 @@ def test_the_work_of_a_call_counts_twice_at_the_caller_and_once_at_the_callee() 
         assert slow.call_ns(stage, caller) - base.call_ns(stage, caller) == more_us * 1000
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(8, 20)))
 def test_a_step_is_a_token_for_one_request_and_never_shorter_for_more(seed: int) -> None:
     rng = Random(seed)
     costs = model(rng.choices([2000, 4000, 8000], k=4), 8, 2)
@@ -176,7 +177,7 @@ def test_a_step_is_a_token_for_one_request_and_never_shorter_for_more(seed: int)
     assert steps_ns == sorted(steps_ns), f"{seed=}"
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(8, 20)))
 def test_faster_devices_or_links_never_make_a_route_dearer(seed: int) -> None:
     rng = Random(seed)
     speeds, route = (

@@ -17,6 +17,7 @@ from coeld.swarm.perception.thresholds import with_resources
 from coeld.wire.ipc.gpu import GpuStatus
 from coeld.wire.offer import Offer
 from coeld.wire.records import DeviceRecord
+from tests.fakes.cpus import imitate
 
 GB = 10**9
 DEMAND = ModelDemand(ModelHash("5e" * 32), "m", 8, 4, GB // 8, 0, top_k=2, hidden=1024)
@@ -89,9 +90,7 @@ def test_doctor_suggests_a_gpu_that_it_finds_and_names_one_that_has_failed(tmp_p
         "renderD129/device/mem_info_vram_used": GB,
         "renderD130/device/vendor": "0x1af4",
     }
-    for name, value in files.items():
-        (path := tmp_path / "sys/class/drm" / name).parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(f"{value}\n")
+    imitate(tmp_path / "sys/class/drm", {name: f"{value}\n" for name, value in files.items()})
     found = [(gpu.name, gpu.memory_free_bytes) for gpu in GpuSensor(tmp_path).read()]
     assert found == [("Intel GPU", None), ("AMD GPU", 7 * GB)]
     sensors = Sensors(0, 0, tmp_path, tmp_path).status()
@@ -107,8 +106,7 @@ def test_doctor_suggests_a_gpu_that_it_finds_and_names_one_that_has_failed(tmp_p
 
 
 def test_a_gpu_that_is_not_in_use_is_gossiped_without_an_offer(tmp_path) -> None:
-    (device := tmp_path / "sys/class/drm/renderD128/device").mkdir(parents=True)
-    (device / "vendor").write_text("0x1002")
-    (device / "mem_info_vram_total").write_text(str(8 * GB))
+    files = {"vendor": "0x1002", "mem_info_vram_total": str(8 * GB)}
+    imitate(tmp_path / "sys/class/drm/renderD128/device", files)
     record = with_resources(PLAIN, Sensors(0, 0, tmp_path, tmp_path).sample(), GB)
     assert (record.gpu_name, record.gpu_memory_bytes, record.gpu) == ("AMD GPU", 8 * GB, None)

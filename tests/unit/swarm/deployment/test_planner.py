@@ -85,7 +85,7 @@ def test_over_slow_links_only_the_layers_that_do_not_fit_whole_are_divided() -> 
     assert [(len(stage), len(stage[0].layers)) for stage in route] == [*[(1, 9)] * 5, (5, 3)]
 
 
-@pytest.mark.parametrize("slowdown", [2, 3, 4, 8])
+@pytest.mark.parametrize("slowdown", sized([2, 8], [2, 3, 4, 8]))
 @pytest.mark.parametrize("link", [LAN, WIFI])
 def test_slow_devices_hardly_slow_down_one_that_holds_the_model(slowdown, link) -> None:
     fleet = equal_fleet(qwen(), 4, 1.1, link)
@@ -137,7 +137,7 @@ def test_a_small_model_on_a_cable_decodes_no_slower_than_on_one_device(count: in
     assert times(model, stages(predicted_winner(fleet).primary), first).decode_ns <= own.decode_ns
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(10, 20)))
 def test_requests_are_priced_at_their_best_spread_over_route_and_replicas(seed: int) -> None:
     rng, fleet = Random(seed), equal_fleet(granite(), 4, 1.2, LAN)
     speeds = [3000, 6000, 11_400, 20_000]

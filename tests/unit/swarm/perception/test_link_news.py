@@ -30,8 +30,12 @@ def link(rtt_us: int, mb_per_s: int = 0, node: NodeId = A) -> MeasuredLink:
     return MeasuredLink(node, rtt_us, 2 * rtt_us, mb_per_s)
 
 
-def test_a_link_like_the_one_that_is_assumed_is_never_told() -> None:
-    news = LinkNews(300, 110)
+@pytest.fixture
+def news() -> LinkNews:
+    return LinkNews(300, 110)
+
+
+def test_a_link_like_the_one_that_is_assumed_is_never_told(news) -> None:
     news.record = replace(news.record, probed=True)
     assert not news.measured([link(300), link(420, 90, B)], [A, B])
     assert news.record.links == ()
@@ -52,8 +56,7 @@ def test_that_all_links_have_been_measured_is_told_once() -> None:
     assert not alone.record.probed
 
 
-def test_a_link_that_gets_twenty_times_worse_is_told_and_told_again_when_it_recovers() -> None:
-    news = LinkNews(300, 110)
+def test_a_link_that_gets_twenty_times_worse_is_told_and_told_again_when_it_recovers(news) -> None:
     assert news.measured([link(6000, 5)], [A])
     (reported,) = news.record.links
     assert 6000 / STEP < reported.rtt_us < 6000 * STEP
@@ -70,34 +73,25 @@ def test_noise_of_ten_percent_is_told_once(seed: int) -> None:
     news = LinkNews(300, 110)
     advertisements = 0
     for _ in range(500):
-        advertisements += news.measured(
-            [
-                link(
-                    int(rtt_us * rng.uniform(0.9, 1.1)),
-                    max(1, round(mb_per_s * rng.uniform(0.9, 1.1))),
-                )
-            ],
-            [A],
-        )
+        noisy_us = int(rtt_us * rng.uniform(0.9, 1.1))
+        noisy_mb_per_s = max(1, round(mb_per_s * rng.uniform(0.9, 1.1)))
+        advertisements += news.measured([link(noisy_us, noisy_mb_per_s)], [A])
     assert advertisements <= 1, f"seed={seed}"
 
 
-def test_a_slower_99th_percentile_alone_is_no_news() -> None:
-    news = LinkNews(300, 110)
+def test_a_slower_99th_percentile_alone_is_no_news(news) -> None:
     assert news.measured([MeasuredLink(A, 6000, 7000, 110)], [A])
     assert not news.measured([MeasuredLink(A, 6000, 70_000, 110)], [A])
 
 
-def test_very_short_round_trips_are_all_alike() -> None:
-    news = LinkNews(300, 110)
+def test_very_short_round_trips_are_all_alike(news) -> None:
     assert not news.measured([link(60)], [A])
     assert news.measured([link(2000)], [A])
     assert news.measured([link(RTT_US_MIN)], [A])
     assert not news.measured([link(5)], [A])
 
 
-def test_a_link_stays_told_while_its_other_end_is_there_and_no_longer() -> None:
-    news = LinkNews(300, 110)
+def test_a_link_stays_told_while_its_other_end_is_there_and_no_longer(news) -> None:
     assert news.measured([link(6000), link(9000, node=B)], [A, B])
     assert [reported.node for reported in news.record.links] == [A, B]
     assert not news.measured([], [A, B])

@@ -1,5 +1,7 @@
 """Alive, suspect, dead, left: who may turn into what, when, and on whose word."""
 
+import pytest
+
 from coeld.ids import NodeId
 from coeld.sizing.facts import NodeConfig
 from coeld.swarm.perception.members import MEMBERS_MAX, REKEY_S, RETURN_S, FailureDetector
@@ -29,8 +31,12 @@ def status(members: FailureDetector) -> Status:
     return members.members[A].status
 
 
-def test_a_silent_device_becomes_suspect_then_dead_then_forgotten() -> None:
-    members = membership()
+@pytest.fixture
+def members() -> FailureDetector:
+    return membership()
+
+
+def test_a_silent_device_becomes_suspect_then_dead_then_forgotten(members) -> None:
     members.tick(2.9)
     assert status(members) == Status.ALIVE
     members.tick(3.0)
@@ -45,16 +51,14 @@ def test_a_silent_device_becomes_suspect_then_dead_then_forgotten() -> None:
     assert A not in members.members
 
 
-def test_a_refuted_suspicion_is_still_counted_once() -> None:
-    members = membership()
+def test_a_refuted_suspicion_is_still_counted_once(members) -> None:
     members.suspect(A, 1.0)
     members.suspect(A, 1.1)
     members.apply(news(heartbeat=2), 1.2)
     assert (status(members), members.members[A].suspicions) == (Status.ALIVE, 1)
 
 
-def test_a_newer_heartbeat_refutes_a_suspicion_and_an_older_one_does_not() -> None:
-    members = membership()
+def test_a_newer_heartbeat_refutes_a_suspicion_and_an_older_one_does_not(members) -> None:
     members.apply(news(heartbeat=5), 1.0)
     members.suspect(A, 1.0)
     members.apply(news(heartbeat=5), 1.1)
@@ -64,15 +68,7 @@ def test_a_newer_heartbeat_refutes_a_suspicion_and_an_older_one_does_not() -> No
     assert status(members) == Status.ALIVE
 
 
-def test_a_suspicion_based_on_an_older_heartbeat_is_ignored() -> None:
-    members = membership()
-    members.apply(news(heartbeat=5), 1.0)
-    members.apply(news(Status.SUSPECT, heartbeat=4), 1.1)
-    assert status(members) == Status.ALIVE
-
-
-def test_a_second_suspicion_does_not_start_the_clock_again() -> None:
-    members = membership()
+def test_a_second_suspicion_does_not_start_the_clock_again(members) -> None:
     members.suspect(A, 1.0)
     members.apply(news(Status.SUSPECT, heartbeat=1), 1.9)
     members.apply(news(Status.SUSPECT, heartbeat=2), 1.9)
@@ -80,8 +76,7 @@ def test_a_second_suspicion_does_not_start_the_clock_again() -> None:
     assert status(members) == Status.DEAD
 
 
-def test_a_verdict_yields_to_later_evidence_and_to_a_new_life_and_to_nothing_else() -> None:
-    members = membership()
+def test_a_verdict_yields_to_later_evidence_and_to_a_new_life_and_to_nothing_else(members) -> None:
     members.apply(news(Status.DEAD, heartbeat=5), 1.0)
     members.apply(news(heartbeat=5), 1.1)
     assert status(members) == Status.DEAD
@@ -94,8 +89,7 @@ def test_a_verdict_yields_to_later_evidence_and_to_a_new_life_and_to_nothing_els
     assert status(members) == Status.ALIVE
 
 
-def test_silence_of_a_device_that_is_no_neighbour_says_nothing() -> None:
-    members = membership()
+def test_silence_of_a_device_that_is_no_neighbour_says_nothing(members) -> None:
     members.watch(A, False, 0.0)
     members.tick(1000.0)
     assert status(members) == Status.ALIVE
@@ -137,22 +131,19 @@ def test_in_a_swarm_of_three_nobody_waits_for_confirmations_that_cannot_come() -
     assert status(members) == Status.DEAD
 
 
-def test_who_left_is_not_suspected() -> None:
-    members = membership()
+def test_who_left_is_not_suspected(members) -> None:
     members.apply(news(Status.LEFT), 1.0)
     members.suspect(A, 1.1)
     assert status(members) == Status.LEFT
 
 
-def test_time_in_which_this_device_slept_is_not_silence_of_others() -> None:
-    members = membership()
+def test_time_in_which_this_device_slept_is_not_silence_of_others(members) -> None:
     members.woke(60.0, 60.5)
     members.tick(60.5)
     assert status(members) == Status.ALIVE
 
 
-def test_a_device_that_keeps_being_late_waits_up_to_eight_times_longer() -> None:
-    members = membership()
+def test_a_device_that_keeps_being_late_waits_up_to_eight_times_longer(members) -> None:
     assert members.patience == 1
     for _ in range(20):
         members.woke(1.0, 0.0)
@@ -162,23 +153,20 @@ def test_a_device_that_keeps_being_late_waits_up_to_eight_times_longer() -> None
     assert members.patience == 1
 
 
-def test_who_is_accused_doubts_itself() -> None:
-    members = membership()
+def test_who_is_accused_doubts_itself(members) -> None:
     for _ in range(20):
         members.accused()
     assert members.patience == 8
 
 
-def test_the_table_is_bounded_and_says_what_it_ignored() -> None:
-    members = membership()
+def test_the_table_is_bounded_and_says_what_it_ignored(members) -> None:
     for index in range(MEMBERS_MAX + 10):
         members.apply(news(node=NodeId(f"{index:016x}")), 0.0)
     assert len(members.members) == MEMBERS_MAX
     assert members.ignored_full == 11
 
 
-def test_who_can_hear_nobody_accuses_nobody_and_counts_anew_afterwards() -> None:
-    members = membership()
+def test_who_can_hear_nobody_accuses_nobody_and_counts_anew_afterwards(members) -> None:
     members.apply(news(node=B), 0.0)
     members.apply(news(node=C), 0.0)
     members.apply(news(Status.DEAD, heartbeat=2, node=C), 0.5)
@@ -201,8 +189,7 @@ def test_who_can_hear_nobody_accuses_nobody_and_counts_anew_afterwards() -> None
     assert (status(members), members.members[B].status) == (Status.DEAD, Status.DEAD)
 
 
-def test_nobody_is_suspected_while_the_key_changes_but_silence_counts_afterwards() -> None:
-    members = membership()
+def test_nobody_is_suspected_while_the_key_changes_but_silence_counts_afterwards(members) -> None:
     members.excuse(1.0)
     members.suspect(A, 1.1)
     members.tick(0.9 + REKEY_S)

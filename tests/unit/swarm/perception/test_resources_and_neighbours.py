@@ -11,6 +11,7 @@ from coeld.swarm.events import Connect
 from coeld.swarm.perception.neighbours import REDIAL_S, Links, neighbours_of, positions
 from coeld.swarm.perception.thresholds import Squeeze, with_resources
 from coeld.wire.records import DeviceRecord
+from lab.sizes import sized
 
 
 class Advertiser:
@@ -27,7 +28,7 @@ class Advertiser:
         return self.record != before
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(sized(4, 10)))
 def test_noise_of_ten_percent_is_soon_told_no_more(seed: int) -> None:
     rng, advertised = Random(seed), Advertiser()
     samples = [
@@ -48,8 +49,12 @@ def test_noise_of_ten_percent_is_soon_told_no_more(seed: int) -> None:
     assert len(speeds) == 1
 
 
-def test_a_halved_budget_a_busy_cpu_and_a_throttled_kernel_are_told() -> None:
-    advertised = Advertiser()
+@pytest.fixture
+def advertised() -> Advertiser:
+    return Advertiser()
+
+
+def test_a_halved_budget_a_busy_cpu_and_a_throttled_kernel_are_told(advertised) -> None:
     base = Resources(1000, 1000, 10, 4000)
     assert advertised.sample(base, 0.0)
     assert advertised.sample(Resources(500, 1000, 10, 4000), 0.0)
@@ -58,8 +63,7 @@ def test_a_halved_budget_a_busy_cpu_and_a_throttled_kernel_are_told() -> None:
     assert not advertised.sample(Resources(500, 1000, 90, 1500), 0.0)
 
 
-def test_a_low_battery_and_arithmetic_that_slows_down_are_told_alone() -> None:
-    advertised = Advertiser()
+def test_a_low_battery_and_arithmetic_that_slows_down_are_told_alone(advertised) -> None:
     base = Resources(1000, 1000, 10, 4000, 40_000)
     assert advertised.sample(base, 0.0)
     assert not advertised.sample(replace(base, row_mb_per_s=44_000), 0.0)
@@ -70,8 +74,7 @@ def test_a_low_battery_and_arithmetic_that_slows_down_are_told_alone() -> None:
     assert advertised.record.sparing
 
 
-def test_work_for_cuts_is_told_like_speeds() -> None:
-    advertised = Advertiser()
+def test_work_for_cuts_is_told_like_speeds(advertised) -> None:
     base = Resources(1000, 1000, 10, 4000, 40_000, cut_us=600)
     assert advertised.sample(base, 0.0)
     assert advertised.record.cut_us == 600
@@ -99,8 +102,7 @@ def test_pressure_takes_half_of_the_budget_in_steps_and_calm_gives_it_back() -> 
     assert back[-1] == 1000
 
 
-def test_a_shrunken_budget_is_told() -> None:
-    advertised = Advertiser()
+def test_a_shrunken_budget_is_told(advertised) -> None:
     assert advertised.sample(Resources(1000, 1000, 0, 4000), 0.0)
     assert advertised.sample(Resources(1000, 1000, 0, 4000, memory_pressure_percent=50), 2.0)
     assert advertised.record.memory_budget_bytes == 800
@@ -156,16 +158,14 @@ def test_one_that_joins_changes_few_links() -> None:
     assert len(before & neighbours_of(me, others)) >= 6
 
 
-def test_news_of_one_quantity_does_not_carry_the_noise_of_another() -> None:
-    advertised = Advertiser()
+def test_news_of_one_quantity_does_not_carry_the_noise_of_another(advertised) -> None:
     assert advertised.sample(Resources(1_000_000, 10**7, 10, 4000), 0.0)
     assert advertised.sample(Resources(930_000, 10**7, 60, 4300), 0.0)
     assert advertised.record.memory_budget_bytes == 1_000_000
     assert advertised.record.cpu_load_percent == 60
 
 
-def test_heat_is_told_when_it_has_moved_by_some_degrees() -> None:
-    advertised = Advertiser()
+def test_heat_is_told_when_it_has_moved_by_some_degrees(advertised) -> None:
     warm = [Resources(10**6, 10**7, 10, 4000, celsius=degrees) for degrees in (48, 55, 41, 56)]
     assert [advertised.sample(fresh, 0.0) for fresh in warm] == [True, False, False, True]
     assert advertised.record.celsius == 56

@@ -13,6 +13,7 @@ from coeld.wire.offer import Offer
 from coeld.wire.records import DeviceRecord, ModelRecord
 from coeld.wire.workload import DEFAULT_WORKLOAD, PeriodTotals
 from lab.simulation.fleets import granite
+from lab.sizes import sized
 
 
 def swarm_with(*periods: PeriodTotals) -> Swarm:
@@ -21,7 +22,7 @@ def swarm_with(*periods: PeriodTotals) -> Swarm:
     return Swarm(granite(), tuple(offers))
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(sized(10, 30)))
 def test_a_period_counts_each_busy_second_once(seed: int) -> None:
     rng, meter = Random(seed), WorkloadMeter()
     spans = [(end - rng.randint(1, 60), end) for end in sorted(rng.choices(range(300), k=12))]
@@ -51,7 +52,7 @@ def test_demand_like_the_default_leaves_the_summary_as_it_is() -> None:
         assert meter.summary == DEFAULT_WORKLOAD
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(sized(3, 10)))
 def test_a_steady_mix_of_very_different_requests_is_averaged_for_longer(seed: int) -> None:
     rng, meter, kept = Random(seed), WorkloadMeter(), 0.5 ** (1 / HALF_LIFE_PERIODS)
     found, plain = [], [log(DEFAULT_WORKLOAD.prompt_tokens)]

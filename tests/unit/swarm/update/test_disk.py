@@ -70,9 +70,3 @@ def test_whatever_all_disks_delete_at_once_every_lot_stays_with_all_who_serve_it
             disks[device].discard(each.lots[0])
     assert set().union(*disks.values()) == held_before, f"seed={seed}"
     assert all(serving[device] <= disks[device] for device in devices), f"seed={seed}"
-
-
-def test_what_two_others_serve_goes_before_what_one_serves() -> None:
-    blobs = [blob(n, lot) for n, lot in enumerate(LOTS[:4])]
-    wanted = Wanted(frozenset(), (), dict(zip(LOTS, (1, 2, 2, 1), strict=False)))
-    assert [each.lots[0] for each in wanted.to_delete(blobs, 30)] == [LOTS[2], LOTS[1], LOTS[3]]

@@ -1,7 +1,6 @@
 """When a swarm may go over to a newer version: the rule by itself."""
 
 import dataclasses
-from random import Random
 
 from msgspec.structs import replace
 
@@ -67,7 +66,4 @@ def test_who_has_gone_over_brings_its_room() -> None:
 
 
 def test_versions_are_ordered_by_number_and_then_by_hash() -> None:
-    releases = [Release(1, NEW.model), Release(2, OLD.model), Release(2, NEW.model)]
-    for seed in range(20):
-        mixed = Random(seed).sample(releases, 3)
-        assert sorted(mixed) == releases
+    assert Release(1, NEW.model) < Release(2, OLD.model) < Release(2, NEW.model)

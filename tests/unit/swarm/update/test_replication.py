@@ -15,6 +15,7 @@ from coeld.swarm.update.key_changes import (
 from coeld.swarm.update.replication import merged, with_member, with_rows
 from coeld.wire.demand import Alias
 from coeld.wire.shared_table import ApiKeyRow, DeletionRow, MemberRow, SharedTable, TokenRecord
+from lab.sizes import sized
 
 SWARM = SharedTable(members=tuple(MemberRow(name, name=name) for name in "abxy"))
 
@@ -34,7 +35,7 @@ def changed(table: SharedTable, rng: Random) -> SharedTable:
     return with_rows(table, rows)
 
 
-@pytest.mark.parametrize("seed", range(50))
+@pytest.mark.parametrize("seed", range(sized(15, 50)))
 def test_merging_is_commutative_associative_and_idempotent(seed: int) -> None:
     rng, history, copies = Random(seed), [], [SWARM] * 4
     for _ in range(60):

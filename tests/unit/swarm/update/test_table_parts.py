@@ -7,6 +7,7 @@ import pytest
 from coeld.ids import Lot
 from coeld.swarm.update.disk import StoredBlob, Wanted
 from coeld.swarm.update.table_parts import TableCopies
+from lab.sizes import sized
 
 PARTS, BATCH = 175, 8
 ALL = frozenset(range(PARTS))
@@ -34,7 +35,7 @@ def copies(disks: Disks) -> list[int]:
     return [sum(part in held for held in disks.values()) for part in range(PARTS)]
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(sized(4, 10)))
 def test_small_disks_share_the_second_copy_with_a_tenth_of_room_to_spare(seed: int) -> None:
     rng = Random(seed)
     weights = [rng.uniform(1, 3) for _ in range(rng.randint(2, 6))]
@@ -47,7 +48,7 @@ def test_small_disks_share_the_second_copy_with_a_tenth_of_room_to_spare(seed: i
     assert all(len(disks[host]) <= room for host, room in rooms.items()), seed
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(sized(4, 10)))
 def test_two_disks_that_fill_up_without_hearing_of_each_other_miss_no_part(seed: int) -> None:
     disks = {f"10.0.{seed}.1": set(), f"10.0.{seed}.2": set(), "importer": set(ALL)}
     one, two = (seen_by(host, disks).to_fetch(ALL, PARTS // 2 + 1) for host in [*disks][:2])
@@ -66,7 +67,7 @@ def test_a_large_disk_takes_all_and_a_small_one_only_what_has_become_rare() -> N
     assert len(disks["d"]) == PARTS - 1
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(sized(4, 10)))
 @pytest.mark.parametrize("kept", [1, 2])
 def test_disks_that_delete_on_outdated_records_leave_enough_copies(seed: int, kept: int) -> None:
     rng = Random(seed)
