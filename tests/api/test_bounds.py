@@ -20,8 +20,8 @@ from lab.daemons.agents import Daemon, UnixConnection, running, serving
 from lab.models import tiny_gguf
 from lab.models.importing import import_file
 from lab.models.tiny_encoders import write_reranker
-from lab.sizes import sized
 from tests.harness.amplifiers import ROUTES
+from tests.harness.seeds import seeds
 
 GROWTH_BYTES_MAX = 128_000_000
 """One request may add this much to the memory of either process."""
@@ -86,9 +86,7 @@ def test_every_route_has_requests_that_try_its_bounds(device: Daemon) -> None:
     assert {*(device.folder / "routes.txt").read_text().splitlines()} == ROUTES.keys()
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, sized(2, 9)))]
-)
+@pytest.mark.parametrize("seed", seeds(range(9), quick=1, usual=2))
 def test_a_small_request_takes_little_memory_on_every_route(device: Daemon, seed: int) -> None:
     for route, bodies in ROUTES.items():
         for number, body in enumerate(bodies(Random(f"{seed} {route}"))):

@@ -4,7 +4,6 @@ import contextlib
 import json
 import select
 import socket
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -12,22 +11,10 @@ import pytest
 from coeld.agent.api.server.body_budget import FREE_BYTES
 from coeld.agent.api.server.capacity import BODIES_BYTES_MAX, connections_max, requests_max
 from coeld.ui.cli import main
-from lab.daemons.agents import running, serving
 from tests.fakes.agents import Device
-from tests.fakes.fake_model import install
 
 pytestmark = pytest.mark.swarm
 MODELS = b"GET /v1/models HTTP/1.1\r\nHost: x\r\n\r\n"
-
-
-@pytest.fixture(scope="module")
-def device(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Device]:
-    folder = tmp_path_factory.mktemp("crowd")
-    install(folder / "store")
-    one = Device(folder / "one", folder / "store")
-    with running(one):
-        one.wait(serving)
-        yield one
 
 
 def connect(device: Device, until_closed: contextlib.ExitStack) -> socket.socket:

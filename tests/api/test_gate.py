@@ -7,7 +7,6 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -16,11 +15,11 @@ import httpx
 import pytest
 
 from coeld.agent.api.server.sockets import IN_PODMAN
-from lab.daemons.agents import UnixConnection, running, serving
+from lab.daemons.agents import UnixConnection, running
 from lab.daemons.driver import free_ports
 from lab.network import missing, namespaces
 from tests.fakes.agents import Device
-from tests.fakes.fake_model import install
+from tests.harness.fake_device import coeld, serving_device
 
 pytestmark = pytest.mark.swarm
 
@@ -49,18 +48,9 @@ def lan(has_network: bool) -> str:
 
 @pytest.fixture(scope="module")
 def device(tmp_path_factory: pytest.TempPathFactory, has_network: bool) -> Iterator[Device]:
-    folder = tmp_path_factory.mktemp("gate")
-    install(folder / "store")
     api = {"tcp_port": PORT, "listen": ["0.0.0.0", "::1"], "origins": [PAGE + "/"]}
-    one = Device(folder / "one", folder / "store", api=api)
-    with running(one):
-        one.wait(serving)
+    with serving_device(tmp_path_factory.mktemp("gate"), api=api) as one:
         yield one
-
-
-def coeld(device: Device, *words: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "coeld", *words, "--socket", str(device.socket)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
 
 
 @pytest.fixture(scope="module")

@@ -19,8 +19,10 @@ import pytest
 from coeld.agent.forwarding.forwarder import RESTARTS_MAX
 from lab.daemons.agents import ROOT, UnixConnection, running, serving
 from lab.daemons.driver import free_ports
+from lab.waiting import WAIT_S
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
+from tests.harness.fake_device import coeld, command_for, serving_device
 
 pytestmark = pytest.mark.swarm
 
@@ -29,11 +31,7 @@ pytestmark = pytest.mark.swarm
 
 @pytest.fixture(scope="module")
 def device(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Device]:
-    folder = tmp_path_factory.mktemp("api")
-    install(folder / "store")
-    one = Device(folder / "one", folder / "store", api={"tcp_port": TCP_PORT})
-    with running(one):
-        one.wait(serving)
+    with serving_device(tmp_path_factory.mktemp("api"), api={"tcp_port": TCP_PORT}) as one:
         yield one
 
 
@@ -93,16 +91,11 @@ def test_a_text_is_continued_up_to_max_tokens(device: Device) -> None:
 
 
 def test_sampling_reaches_the_engine(device: Device) -> None:
-    body = chat("echo", temperature=0.25, top_p=0.5, top_k=7, seed=3, stop=["x"], max_tokens=9)
+    sampling = {"temperature": 0.25, "top_p": 0.5, "top_k": 7, "seed": 3, "stop": ["x"]}
+    body = chat("echo", **sampling, max_tokens=9)
     _, answer = device.request("POST", "/v1/chat/completions", body)
     order = json.loads(answer["choices"][0]["message"]["content"])
-    assert [order[name] for name in ("temperature", "top_p", "top_k", "seed", "stop")] == [
-        0.25,
-        0.5,
-        7,
-        3,
-        ["x"],
-    ]
+    assert {name: order[name] for name in sampling} == sampling
 
 
 def test_coeld_ask_takes_the_models_own_sampling_and_a_fresh_seed(device: Device) -> None:
@@ -135,7 +128,8 @@ def test_an_error_before_the_first_token_is_an_http_error_streamed_or_not(device
         body = chat("uncovered", stream=stream)
         status, answer = device.request("POST", "/v1/chat/completions", body)
         assert (status, answer["error"]["missing_bytes"]) == (503, 12345)
-        status, answer = device.request("POST", "/v1/chat/completions", chat("toolong"))
+        body = chat("toolong", stream=stream)
+        status, answer = device.request("POST", "/v1/chat/completions", body)
         assert (status, answer["error"]["code"]) == (400, "context_length_exceeded")
 
 
@@ -156,25 +150,24 @@ def test_a_client_that_leaves_a_stream_ends_its_request(device: Device) -> None:
     engine_requests(device, 0, before + 1)
 
 
-def test_a_client_that_leaves_before_a_whole_answer_ends_its_request(device: Device) -> None:
-    before = cancelled_so_far(device)
-    connection = UnixConnection(device.socket)
-    connection.request("POST", "/v1/chat/completions", json.dumps(chat("forever")))
-    engine_requests(device, 1, before)
-    connection.close()
-    engine_requests(device, 0, before + 1)
-
-
-@pytest.mark.parametrize("stream", [False, True])
-def test_a_client_that_leaves_before_the_first_token_ends_its_request(
-    device: Device, stream: bool
+@pytest.mark.parametrize(
+    ("target", "body"),
+    [
+        ("/v1/chat/completions", chat("forever")),
+        ("/v1/chat/completions", chat("silent", stream=False)),
+        ("/v1/chat/completions", chat("silent", stream=True)),
+        ("/api/embed", {"input": "x"}),
+        ("/v1/embeddings", {"input": "x"}),
+        ("/tokenize", {"content": "x"}),
+    ],
+)
+def test_a_client_that_leaves_before_any_reply_ends_its_request(
+    device: Device, target: str, body: dict[str, Any]
 ) -> None:
     before = cancelled_so_far(device)
-    connection = UnixConnection(device.socket)
-    body = json.dumps(chat("silent", stream=stream))
-    connection.request("POST", "/v1/chat/completions", body)
-    engine_requests(device, 1, before)
-    connection.close()
+    with contextlib.closing(UnixConnection(device.socket)) as connection:
+        connection.request("POST", target, json.dumps(body))
+        engine_requests(device, 1, before)
     engine_requests(device, 0, before + 1)
 
 
@@ -226,10 +219,7 @@ def test_bytes_that_are_no_http_harm_nobody(device: Device) -> None:
 
 @pytest.mark.parametrize("fault", ["crash", "babble"])
 def test_an_answer_fails_if_its_engine_keeps_dying_for_no_known_reason(tmp_path, fault) -> None:
-    install(tmp_path / "store")
-    one = Device(tmp_path / "one", tmp_path / "store")
-    with running(one):
-        one.wait(serving)
+    with serving_device(tmp_path) as one:
         status, answer = one.request("POST", "/v1/chat/completions", chat(fault))
         assert (status, answer["error"]["code"]) == (503, "engine_gone")
         now = one.wait(lambda now: now["verdict"]["state"] == "ready")
@@ -274,14 +264,8 @@ def test_the_socket_is_not_for_everybody(device: Device) -> None:
 def test_curl_works(device: Device) -> None:
     command = ["curl", "-sN", "--unix-socket", str(device.socket), "http://x/v1/completions"]
     body = '{"prompt": "from curl", "stream": true}'
-    done = subprocess.run([*command, "-d", body], capture_output=True, timeout=20, check=True)
+    done = subprocess.run([*command, "-d", body], capture_output=True, timeout=WAIT_S, check=True)
     assert done.stdout.endswith(b"data: [DONE]\n\n")
-
-
-def coeld(device: Device, *words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "coeld", *words, "--socket", str(device.socket)]
-    piped = {"input": stdin} if stdin else {"stdin": subprocess.DEVNULL}
-    return subprocess.run(command, **piped, capture_output=True, text=True, timeout=30, check=False)
 
 
 def test_coeld_ask_prints_the_answer_and_explains_errors(device: Device) -> None:
@@ -299,7 +283,7 @@ def test_coeld_ask_prints_the_answer_and_explains_errors(device: Device) -> None
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_coeld_ask_reads_texts_as_editors_save_them(device: Device, encoding: str) -> None:
-    command = [sys.executable, "-m", "coeld", "ask", "read", "-", "--socket", str(device.socket)]
+    command = command_for(device, "ask", "read", "-")
     done = subprocess.run(command, input="grüße".encode(encoding), capture_output=True, check=True)
     assert done.stdout.decode() == "you said: read grüße \n"
     done = subprocess.run(command, input="grüße".encode("cp1252"), capture_output=True, check=False)
@@ -329,10 +313,7 @@ def test_coeld_ask_does_not_wait_for_what_needs_a_person(tmp_path: Path) -> None
 
 
 def test_a_device_that_stops_says_so_in_the_answers_it_breaks_off(tmp_path: Path) -> None:
-    install(tmp_path / "store")
-    one = Device(tmp_path / "one", tmp_path / "store")
-    with running(one):
-        one.wait(serving)
+    with serving_device(tmp_path) as one:
         with contextlib.closing(UnixConnection(one.socket)) as connection:
             body = json.dumps(chat("slowly", stream=True))
             connection.request("POST", "/v1/chat/completions", body)
@@ -377,7 +358,7 @@ def test_a_device_that_stops_refuses_the_requests_that_wait(tmp_path: Path, caus
 
 def test_ctrl_c_ends_coeld_ask_and_its_request(device: Device) -> None:
     before = cancelled_so_far(device)
-    command = [sys.executable, "-m", "coeld", "ask", "slowly", "--socket", str(device.socket)]
+    command = command_for(device, "ask", "slowly")
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout
         assert process.stdout.read(4) == b"word"
@@ -395,11 +376,6 @@ def test_coeld_status_and_doctor_show_the_swarm(device: Device) -> None:
     assert (done.returncode, "ok swarm" in done.stdout) == (0, True)
 
 
-def test_coeld_chat_remembers(device: Device) -> None:
-    done = coeld(device, "chat", stdin="my name is Ada\necho\n")
-    assert "my name is Ada" in done.stdout.split("> ")[-2]
-
-
 def test_coeld_chat_forgets_the_oldest_turns_when_the_context_is_full(device: Device) -> None:
     words = ("chat", "--system", "be brief")
     done = coeld(device, *words, stdin="first\nsecond\nthird\noverflow\ntoolong\necho\n")
@@ -411,7 +387,7 @@ def test_coeld_chat_forgets_the_oldest_turns_when_the_context_is_full(device: De
 
 
 def test_ctrl_c_in_coeld_chat_keeps_the_question_and_what_was_answered(device: Device) -> None:
-    command = [sys.executable, "-m", "coeld", "chat", "--socket", str(device.socket)]
+    command = command_for(device, "chat")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(command, **pipes) as process:
         assert process.stdin
@@ -438,17 +414,8 @@ def test_coeld_ask_says_that_the_context_is_full_unless_it_asked_for_an_end(devi
 
 def test_without_a_daemon_the_commands_say_what_to_do(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "coeld", "ask", "hi", "--socket", str(tmp_path / "none")]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert (done.returncode, "coeld up" in done.stderr) == (1, True)
-
-
-@pytest.mark.parametrize("target", ["/api/embed", "/v1/embeddings", "/tokenize"])
-def test_a_client_that_disconnects_cancels_its_batch(device: Device, target: str) -> None:
-    before = cancelled_so_far(device)
-    with contextlib.closing(UnixConnection(device.socket)) as connection:
-        connection.request("POST", target, json.dumps({"input": "x", "content": "x"}))
-        engine_requests(device, 1, before)
-    engine_requests(device, 0, before + 1)
 
 
 def test_the_default_address_is_served_over_ipv6_too(device: Device) -> None:

@@ -4,7 +4,6 @@ import json
 import re
 import signal
 import stat
-from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -13,23 +12,11 @@ import pytest
 from coeld.errors import CoeldError
 from coeld.ui.cli import main
 from coeld.ui.commands.ask import show
-from lab.daemons.agents import running, serving
 from tests.fakes.agents import Device
-from tests.fakes.fake_model import install
 from tests.harness.terminal import Terminal
 
 pytestmark = pytest.mark.swarm
 UP = "\x1b[A"
-
-
-@pytest.fixture(scope="module")
-def device(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Device]:
-    folder = tmp_path_factory.mktemp("chat")
-    install(folder / "store")
-    one = Device(folder / "one", folder / "store")
-    with running(one):
-        one.wait(serving)
-        yield one
 
 
 def chat(device: Device, home: Path) -> Terminal:
