@@ -23,6 +23,7 @@ from lab.daemons.driver import free_ports, wait_settled
 from tests.fakes.agents import Device
 from tests.fakes.fake_model import install
 from tests.fakes.run_agent import FAKE_ENGINE
+from tests.harness.fake_device import serving_device
 
 pytestmark = pytest.mark.swarm
 
@@ -134,10 +135,8 @@ def test_a_killed_agent_is_missed_until_it_returns_and_a_killed_engine_is_replac
     wait_settled(swarm)
 
 
-def test_the_engine_ends_with_a_killed_agent(tmp_path: Path, store: Path) -> None:
-    device = Device(tmp_path / "d", store)
-    with running(device):
-        device.wait(serving)
+def test_the_engine_ends_with_a_killed_agent(tmp_path: Path) -> None:
+    with serving_device(tmp_path) as device:
         (engine,) = device.children()
         device.process.kill()
         psutil.wait_procs([engine], timeout=60)
@@ -173,38 +172,35 @@ def test_a_damaged_model_is_explained_and_the_daemon_stays(tmp_path: Path) -> No
         device.wait(serving)
 
 
+@pytest.fixture(scope="module")
+def first_user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Device]:
+    mqtt, data, tcp = free_ports(3)
+    sections = {"network": {"mqtt_port": mqtt, "data_port": data}, "api": {"tcp_port": tcp}}
+    with serving_device(tmp_path_factory.mktemp("first"), **sections) as one:
+        yield one
+
+
 @pytest.mark.parametrize(
-    "what",
-    ["state_dir", "mqtt_port"]
-    + [pytest.param(each, marks=pytest.mark.slow) for each in ("socket", "data_port", "tcp_port")],
+    "setting",
+    [
+        "device.state_dir",
+        "network.mqtt_port",
+        pytest.param("api.socket", marks=pytest.mark.slow),
+        pytest.param("network.data_port", marks=pytest.mark.slow),
+        pytest.param("api.tcp_port", marks=pytest.mark.slow),
+    ],
 )
 def test_what_is_in_use_is_named_and_the_first_user_is_unharmed(
-    tmp_path: Path, store: Path, what: str
+    tmp_path: Path, store: Path, first_user: Device, setting: str
 ) -> None:
-    mqtt, data, tcp = free_ports(3)
-    sections = {
-        "device": {"state_dir": f"{tmp_path}/first/state"},
-        "network": {"mqtt_port": mqtt, "data_port": data},
-        "api": {"socket": f"{tmp_path}/first/api.sock", "tcp_port": tcp},
-    }
-    first = Device(tmp_path / "first", store, **sections)
-    clash: dict[str, dict[str, Any]] = {
-        "socket": {"api": {"socket": f"{tmp_path}/first/api.sock"}},
-        "state_dir": {"device": {"state_dir": f"{tmp_path}/first/state"}},
-        "data_port": {"network": {"data_port": data, "mqtt_port": 0}},
-        "mqtt_port": {"network": {"mqtt_port": mqtt}},
-        "tcp_port": {"api": {"tcp_port": tcp}},
-    }
-    second = Device(tmp_path / "second", store, **clash[what])
-    with running(first):
-        first.wait(serving)
-        second.start()
-        assert second.process.wait(60) == 1
-        *_, message = [line for line in second.log.splitlines() if line.startswith("coeld: ")]
-        numbers = {"data_port": data, "mqtt_port": mqtt, "tcp_port": tcp}
-        assert str(numbers.get(what, tmp_path / "first")) in message
-        assert "Traceback" not in second.log
-        assert first.request("GET", "/healthz")[0] == 200
+    section, key = setting.split(".")
+    taken = first_user.settings[section][key]
+    second = Device(tmp_path / "second", store, **{section: {key: taken}}).start()
+    assert second.process.wait(60) == 1
+    *_, message = [line for line in second.log.splitlines() if line.startswith("coeld: ")]
+    assert str(taken) in message
+    assert "Traceback" not in second.log
+    assert first_user.request("GET", "/healthz")[0] == 200
 
 
 def test_a_socket_path_that_is_too_long_is_a_start_error(tmp_path: Path, store: Path) -> None:

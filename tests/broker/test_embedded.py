@@ -3,8 +3,8 @@
 import asyncio
 import contextlib
 import gc
-import os
 import socket
+from collections.abc import AsyncIterator
 from random import Random
 
 import aiomqtt
@@ -19,11 +19,23 @@ from coeld.ids import NodeId
 from coeld.swarm.events import MessageReceived
 from coeld.wire.records import MESSAGE_BYTES_MAX, VERSION, Delta, DeviceRecord, encode
 from coeld.wire.status_network import IncompatibleDevice
+from lab.sizes import sized
 from lab.waiting import until_async
 from tests.fakes.bus import WAIT_S, Station, linked
 from tests.harness.mqtt_packets import connect, packet, subscribe, text
 
 GROWTH_BYTES_MAX = 24 << 20
+
+
+@contextlib.asynccontextmanager
+async def linked_pair() -> AsyncIterator[tuple[Station, Station]]:
+    """Only the second knows the other's address."""
+    async with (
+        Station(1).on_air() as one,
+        Station(2, seeds=(("127.0.0.1", one.bus.port),)).on_air() as two,
+    ):
+        await linked(one, two)
+        yield one, two
 
 
 def rss_bytes() -> int:
@@ -37,14 +49,11 @@ def arrived(station: Station) -> int:
 
 def test_two_devices_hear_each_other_although_only_one_knows_the_other() -> None:
     async def scenario() -> None:
-        async with Station(1).on_air() as one:
-            seeds = (("127.0.0.1", one.bus.port),)
-            async with Station(2, seeds=seeds).on_air() as two:
-                await linked(one, two)
-                heard = one.messages(two)
-                await two.bus.send(one.node, two.beat())
-                await one.until(lambda: one.messages(two) > heard)
-                assert two.bus.status().links[0].node == one.node
+        async with linked_pair() as (one, two):
+            heard = one.messages(two)
+            await two.bus.send(one.node, two.beat())
+            await one.until(lambda: one.messages(two) > heard)
+            assert two.bus.status().links[0].node == one.node
 
     asyncio.run(scenario())
 
@@ -90,7 +99,7 @@ def test_a_device_that_speaks_a_newer_version_is_listed_until_both_speak_the_sam
             record = DeviceRecord(new.node, 1, 1, "attic", "10.0.0.7", coeld_version="9.0.0+g1a")
             delta = encode(Delta("test", new.node, 1, (record,)))
             named = IncompatibleDevice(new.node, "attic", "127.0.0.1", VERSION + 1, "9.0.0+g1a")
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(WAIT_S):
                 while two.bus.status().newer != [named]:
                     await new.bus._post(topic, bytes((VERSION + 1,)) + delta[1:])
                     await asyncio.sleep(0.02)
@@ -106,17 +115,14 @@ def test_a_device_that_speaks_a_newer_version_is_listed_until_both_speak_the_sam
 
 def test_a_burst_of_a_thousand_messages_arrives_whole() -> None:
     async def scenario() -> None:
-        async with Station(1).on_air() as one:
-            seeds = (("127.0.0.1", one.bus.port),)
-            async with Station(2, seeds=seeds).on_air() as two:
-                await linked(one, two)
-                two.heard.clear()
-                for number in range(1000):
-                    await one.bus.publish(one.beat(1000 + number))
-                burst = [1000 + number for number in range(1000)]
-                await two.until(lambda: two.messages(one) >= 1000)
-                found = [e.message.incarnation for e in two.heard if isinstance(e, MessageReceived)]
-                assert [number for number in found if number >= 1000] == burst
+        async with linked_pair() as (one, two):
+            two.heard.clear()
+            for number in range(1000):
+                await one.bus.publish(one.beat(1000 + number))
+            burst = [1000 + number for number in range(1000)]
+            await two.until(lambda: two.messages(one) >= 1000)
+            found = [e.message.incarnation for e in two.heard if isinstance(e, MessageReceived)]
+            assert [number for number in found if number >= 1000] == burst
 
     asyncio.run(scenario())
 
@@ -241,32 +247,29 @@ def test_subscriptions_stay_within_the_swarm_and_are_few() -> None:
     asyncio.run(scenario())
 
 
-def test_ten_thousand_random_packets_at_the_port_harm_nobody() -> None:
+def test_thousands_of_random_packets_at_the_port_harm_nobody() -> None:
     async def scenario() -> None:
         rng = Random(7)
-        async with Station(1).on_air() as one:
-            seeds = (("127.0.0.1", one.bus.port),)
-            async with Station(2, seeds=seeds).on_air() as two:
-                await linked(one, two)
-                before = rss_bytes()
-                for round_number in range(100):
-                    reader, writer = await asyncio.open_connection("127.0.0.1", one.bus.port)
-                    if round_number % 2:
-                        writer.write(connect(f"c{round_number}"))
-                    for _ in range(100):
-                        kind = rng.choice((0x10, 0x30, 0x82, 0xA2, 0xC0, 0xE0, rng.randrange(256)))
-                        writer.write(packet(kind, os.urandom(rng.choice((0, 2, 9, 300, 5000)))))
-                    with contextlib.suppress(ConnectionError):
-                        await writer.drain()
-                    with contextlib.suppress(ConnectionError, TimeoutError):
-                        async with asyncio.timeout(0.5):
-                            await reader.read()
-                    writer.transport.abort()
-                assert rss_bytes() - before < GROWTH_BYTES_MAX
-                two.heard.clear()
-                await one.bus.publish(one.beat(77))
-                await two.until(lambda: two.messages(one) > 0)
-                assert not two.lost(one)
+        async with linked_pair() as (one, two):
+            before = rss_bytes()
+            for round_number in range(sized(30, 100)):
+                reader, writer = await asyncio.open_connection("127.0.0.1", one.bus.port)
+                if round_number % 2:
+                    writer.write(connect(f"c{round_number}"))
+                for _ in range(100):
+                    kind = rng.choice((0x10, 0x30, 0x82, 0xA2, 0xC0, 0xE0, rng.randrange(256)))
+                    writer.write(packet(kind, rng.randbytes(rng.choice((0, 2, 9, 300, 5000)))))
+                with contextlib.suppress(ConnectionError):
+                    await writer.drain()
+                with contextlib.suppress(ConnectionError, TimeoutError):
+                    async with asyncio.timeout(0.5):
+                        await reader.read()
+                writer.transport.abort()
+            assert rss_bytes() - before < GROWTH_BYTES_MAX
+            two.heard.clear()
+            await one.bus.publish(one.beat(77))
+            await two.until(lambda: two.messages(one) > 0)
+            assert not two.lost(one)
 
     asyncio.run(scenario())
 
@@ -275,33 +278,30 @@ def test_nobody_misses_a_message_because_others_come_and_go(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def scenario() -> None:
-        async with Station(1).on_air() as one:
-            seeds = (("127.0.0.1", one.bus.port),)
-            async with Station(2, seeds=seeds).on_air() as two:
-                await linked(one, two)
+        async with linked_pair() as (one, two):
 
-                async def come_and_go(number: int) -> None:
-                    for round_number in range(10):
-                        topic = f"coeld/1/test/to/{number}-{round_number}/+"
-                        reader, writer = await asyncio.open_connection("127.0.0.1", one.bus.port)
-                        writer.write(connect(f"c{number}-{round_number}") + subscribe(topic))
-                        await reader.read(9)
-                        writer.write(b"\xe0\0")  # DISCONNECT
-                        await reader.read()
-                        writer.transport.abort()
+            async def come_and_go(number: int) -> None:
+                for round_number in range(10):
+                    topic = f"coeld/1/test/to/{number}-{round_number}/+"
+                    reader, writer = await asyncio.open_connection("127.0.0.1", one.bus.port)
+                    writer.write(connect(f"c{number}-{round_number}") + subscribe(topic))
+                    await reader.read(9)
+                    writer.write(b"\xe0\0")  # DISCONNECT
+                    await reader.read()
+                    writer.transport.abort()
 
-                two.heard.clear()
-                async with asyncio.TaskGroup() as group:
-                    guests = [
-                        group.create_task(come_and_go(number), name="guest") for number in range(8)
-                    ]
-                    sent = 0
-                    while not all(guest.done() for guest in guests):
-                        await one.bus.publish(one.beat(sent))
-                        sent += 1
-                        await asyncio.sleep(0.001)
-                await two.until(lambda: two.messages(one) == sent)
-                assert one.bus.status().broker_refused == 0
+            two.heard.clear()
+            async with asyncio.TaskGroup() as group:
+                guests = [
+                    group.create_task(come_and_go(number), name="guest") for number in range(8)
+                ]
+                sent = 0
+                while not all(guest.done() for guest in guests):
+                    await one.bus.publish(one.beat(sent))
+                    sent += 1
+                    await asyncio.sleep(0.001)
+            await two.until(lambda: two.messages(one) == sent)
+            assert one.bus.status().broker_refused == 0
         gc.collect()  # a task that died unseen complains when it is collected
         # A busy machine makes asyncio's debug mode complain of slow callbacks: not what is asked.
         complaints = [r for r in caplog.records if r.name == "asyncio" and "took" not in r.msg]
@@ -464,3 +464,18 @@ def test_a_broker_stops_at_any_point_of_a_clients_handshake() -> None:
 
     for steps in range(25):
         asyncio.run(scenario(steps))
+
+
+def test_a_device_that_connects_during_the_start_is_heard() -> None:
+    async def scenario() -> None:
+        seed = Station(1)
+        await seed.bus.start()
+        async with Station(2, seeds=[("127.0.0.1", seed.bus.port)]).on_air() as early:
+            await until_async(lambda: any(link.up for link in early.bus.status().links))
+            async with asyncio.TaskGroup() as group:
+                running = group.create_task(seed.bus.run())
+                await linked(seed, early)
+                running.cancel()
+        assert seed.messages(early)
+
+    asyncio.run(scenario())

@@ -115,11 +115,8 @@ def test_states_are_not_retained_and_an_old_retained_one_is_deleted(tmp_path: Pa
             await kept(broker.port, config)
         return await retained(broker.port)
 
-    broker.start()
-    try:
+    with broker:
         assert asyncio.run(scenario()) == [config]
-    finally:
-        broker.stop()
 
 
 @pytest.mark.slow
@@ -138,16 +135,12 @@ def test_sensors_are_deleted_when_a_device_is_removed_or_leaves(tmp_path: Path) 
     def announced() -> set[str]:
         return {topic.split("_")[1] for topic in asyncio.run(retained(broker.port))}
 
-    broker.start()
-    try:
-        with running(one, two):
-            me = one.wait(lambda now: len(announced()) == len(now["node"]["members"]) == 2)
-            asyncio.run(kept(broker.port, f"coeld/home/{me['node']['me']}"))
-            two.stop()
-            assert main(["remove", "two", "--gone", "--config", str(one.config)]) == 0
-            one.wait(lambda now: announced() == {now["node"]["me"]})
-            asyncio.run(kept(broker.port, "coeld/home/+"))
-            assert main(["leave", "--config", str(one.config)]) == 0
-            one.wait(lambda now: not now["network"]["encrypted"] and not announced())
-    finally:
-        broker.stop()
+    with broker, running(one, two):
+        me = one.wait(lambda now: len(announced()) == len(now["node"]["members"]) == 2)
+        asyncio.run(kept(broker.port, f"coeld/home/{me['node']['me']}"))
+        two.stop()
+        assert main(["remove", "two", "--gone", "--config", str(one.config)]) == 0
+        one.wait(lambda now: announced() == {now["node"]["me"]})
+        asyncio.run(kept(broker.port, "coeld/home/+"))
+        assert main(["leave", "--config", str(one.config)]) == 0
+        one.wait(lambda now: not now["network"]["encrypted"] and not announced())

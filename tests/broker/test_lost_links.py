@@ -12,10 +12,13 @@ import pytest
 import uvloop
 
 from coeld.agent.bus import garbage
+from coeld.agent.bus.broker import EmbeddedBroker
 from coeld.agent.bus.patches import close, limit_client, write_while_open
+from coeld.agent.bus.topics import Topics
 from coeld.swarm.events import NeighbourLost
 from lab.waiting import until_async
 from tests.fakes.bus import WAIT_S, Station, linked
+from tests.harness.mqtt_packets import connect
 
 CONNACK, PUBLISH = b"\x20\x02\0\0", b"\x30\x04\0\x01tx"
 
@@ -224,5 +227,21 @@ def test_a_bus_that_is_stopping_opens_no_further_link() -> None:
             bus.introduce(("localhost", one.bus.port))
             await asyncio.wait([running])
             assert not bus._links
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("keep_alive_s", [0, 60])
+def test_a_client_that_gave_up_before_its_connect_was_read_is_forgotten(keep_alive_s: int) -> None:
+    async def scenario() -> None:
+        lost: list[str] = []
+        broker = EmbeddedBroker("127.0.0.1", 0, Topics("test"), lambda _card: None, lost.append)
+        await broker.start()
+        tasks = asyncio.all_tasks()
+        with socket.create_connection(("127.0.0.1", broker.port)) as client:
+            client.sendall(connect("impatient", keep_alive_s) + b"\xf0\0")
+            await until_async(lambda: lost == ["impatient"])
+        await until_async(lambda: broker.clients == 0 and asyncio.all_tasks() == tasks)
+        await broker.stop()
 
     asyncio.run(scenario())

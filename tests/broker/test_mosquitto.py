@@ -65,11 +65,8 @@ def test_two_brokers_are_better_than_one(tmp_path: Path, mosquitto: Mosquitto) -
             await linked(one, two)
 
     second = Mosquitto(tmp_path)
-    second.start()
-    try:
+    with second:
         asyncio.run(scenario())
-    finally:
-        second.stop()
 
 
 def test_a_broker_that_restarts_is_found_again(mosquitto: Mosquitto) -> None:

@@ -36,11 +36,8 @@ def bridged(tmp_path: Path) -> Iterator[tuple[Mosquitto, Mosquitto]]:
         "topic coeld/# both 0\nrestart_timeout 1\n"
     )
     second = Mosquitto(tmp_path, bridge)
-    first.start()
-    second.start()
-    yield first, second
-    first.stop()
-    second.stop()
+    with first, second:
+        yield first, second
 
 
 def devices_on(tmp_path: Path, *brokers: list[str], **sections: dict[str, object]) -> list[Device]:
@@ -76,10 +73,7 @@ def test_a_device_at_both_bridged_brokers_drops_what_comes_twice(
 ) -> None:
     async def scenario() -> None:
         both = bridged[0].brokers + bridged[1].brokers
-        one, two = (
-            Station(1, brokers=both, embedded=False),
-            Station(2, brokers=both, embedded=False),
-        )
+        one, two = (Station(number, brokers=both, embedded=False) for number in (1, 2))
         async with one.on_air(), two.on_air():
             await linked(one, two)
             await until_async(lambda: all(link.up for link in two.bus.status().links))
@@ -98,10 +92,7 @@ def test_a_broker_that_freezes_keeps_nobody_from_the_other(
 ) -> None:
     async def scenario() -> None:
         both = frozen.brokers + mosquitto.brokers
-        one, two = (
-            Station(1, brokers=both, embedded=False),
-            Station(2, brokers=both, embedded=False),
-        )
+        one, two = (Station(number, brokers=both, embedded=False) for number in (1, 2))
         async with one.on_air(), two.on_air():
             await linked(one, two)
             frozen.process.send_signal(signal.SIGSTOP)
@@ -114,13 +105,11 @@ def test_a_broker_that_freezes_keeps_nobody_from_the_other(
             frozen.process.send_signal(signal.SIGCONT)
 
     frozen = Mosquitto(tmp_path)
-    frozen.start()
-    try:
+    with frozen:
         asyncio.run(scenario())
-    finally:
-        frozen.stop()
 
 
+@pytest.mark.timing
 def test_losing_every_broker_leaves_the_last_routes_serving(
     tmp_path: Path, mosquitto: Mosquitto
 ) -> None:
