@@ -10,7 +10,7 @@ from coeld.engine.model import runner
 from coeld.engine.model.batch import Batch, Opening, Segment, Usage
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.parallel.rank import Rank
-from coeld.engine.serving.bench.measure import TokenCollector, logits_of
+from coeld.engine.serving.bench.measure import TokenCollector, finish, logits_of
 from coeld.engine.serving.open_model import OpenModel
 from coeld.ids import Lot
 from tests.harness.experts import summed
@@ -19,13 +19,9 @@ from tests.reference import gguf_numpy
 TOKENS = [int(t) for t in np.random.default_rng(1).integers(3, 260, 40)]
 
 
-def opened(tiny, tiny_store) -> OpenModel:
-    return OpenModel(tiny, tiny_store)
-
-
 @pytest.fixture
 def whole(tiny, tiny_store) -> OpenModel:
-    model = opened(tiny, tiny_store)
+    model = OpenModel(tiny, tiny_store)
     model.hold_everything()
     return model
 
@@ -56,7 +52,7 @@ def test_layers_one_by_one_give_the_same_bits_and_their_graphs_do_not_pile_up(
     tiny, tiny_store, monkeypatch
 ) -> None:
     monkeypatch.setattr(runner, "GRAPHS_MAX", 2)
-    model = opened(tiny, tiny_store)
+    model = OpenModel(tiny, tiny_store)
     model.hold_everything()
     hidden, batch = None, Batch([Segment(1, 0, TOKENS[:40], 40)])
     for layer in range(3):
@@ -67,20 +63,15 @@ def test_layers_one_by_one_give_the_same_bits_and_their_graphs_do_not_pile_up(
     assert model.runner._layers.cache_info().currsize == 2
 
 
+def answers(model: OpenModel, *prompts: list[int]) -> list[list[int]]:
+    requests = [Request(f"r{at}", each, 12, TokenCollector()) for at, each in enumerate(prompts)]
+    finish(model, *requests)
+    return [request.listener.tokens for request in requests]
+
+
 def test_two_requests_in_turn_do_not_disturb_each_other(whole) -> None:
-    alone = []
-    for prompt in (TOKENS[:9], TOKENS[9:30]):
-        listener = TokenCollector()
-        whole.scheduler.submit(Request("r", prompt, 12, listener))
-        while whole.scheduler.active:
-            whole.scheduler.turn()
-        alone.append(listener.tokens)
-    together = [TokenCollector(), TokenCollector()]
-    whole.scheduler.submit(Request("a", TOKENS[:9], 12, together[0]))
-    whole.scheduler.submit(Request("b", TOKENS[9:30], 12, together[1]))
-    while whole.scheduler.active:
-        whole.scheduler.turn()
-    assert [listener.tokens for listener in together] == alone
+    alone = answers(whole, TOKENS[:9]) + answers(whole, TOKENS[9:30])
+    assert answers(whole, TOKENS[:9], TOKENS[9:30]) == alone
 
 
 def test_an_answer_that_ended_leaves_no_kv_cache_behind(whole) -> None:
@@ -88,16 +79,12 @@ def test_an_answer_that_ended_leaves_no_kv_cache_behind(whole) -> None:
     whole.scheduler.submit(request)
     whole.scheduler.turn()
     keys = weakref.ref(next(iter(whole.kv._tables)).last.mapping)
-    while whole.scheduler.active:
-        whole.scheduler.turn()
+    finish(whole)
     assert keys() is None
 
 
 def test_lots_that_go_and_come_back_in_mid_answer_change_nothing_but_the_plan(whole) -> None:
-    expected = TokenCollector()
-    whole.scheduler.submit(Request("r", TOKENS[:9], 12, expected))
-    while whole.scheduler.active:
-        whole.scheduler.turn()
+    (expected,) = answers(whole, TOKENS[:9])
     found = TokenCollector()
     whole.scheduler.submit(Request("r", TOKENS[:9], 12, found))
     for _ in range(5):
@@ -106,9 +93,8 @@ def test_lots_that_go_and_come_back_in_mid_answer_change_nothing_but_the_plan(wh
     assert whole.plan == "1 graph, 3 cuts"
     whole.hold_everything()
     assert whole.plan == "1 graph, 0 cuts"
-    while whole.scheduler.active:
-        whole.scheduler.turn()
-    assert found.tokens == expected.tokens
+    finish(whole)
+    assert found.tokens == expected
 
 
 def test_any_subset_of_resident_experts_can_be_summed(tiny, tiny_store) -> None:

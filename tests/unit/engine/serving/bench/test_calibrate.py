@@ -31,6 +31,14 @@ def kernels(us: int = 1000) -> Kernels:
     return Kernels({kind: (Timing(1, us, 9_000_000, 9_000_000),) for kind in KINDS}, 1800)
 
 
+@pytest.fixture
+def quiet(monkeypatch: pytest.MonkeyPatch):
+    """A machine on which nothing else runs; afterwards the best kernels are in use again."""
+    monkeypatch.setattr(calibrate.os, "getloadavg", lambda: (0.0, 0.0, 0.0))
+    yield
+    native.use(None)
+
+
 def known(file: Path, threads: int = 2) -> Kernels:
     return calibrate._known(file, calibrate.conditions(threads))
 
@@ -73,11 +81,10 @@ def test_what_a_quota_grants_at_once_is_not_told_as_what_it_allows(
 
 
 def test_a_measurement_is_remembered_for_the_same_machine_only(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    quiet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runs = iter([1000, 2000, 3000])
     monkeypatch.setattr(calibrate, "measure", lambda _here: (kernels(next(runs)), 1.0))
-    monkeypatch.setattr(calibrate.os, "getloadavg", lambda: (0.0, 0.0, 0.0))
     cache = tmp_path / "calibration.json"
     first = known(cache)
     again = known(cache)
@@ -121,12 +128,11 @@ WHOLE = kernels().to_json()
     ],
 )
 def test_damaged_measurements_are_refused_and_measured_anew(
-    damaged: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    quiet, damaged: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(FrameError):
         Kernels.from_json(damaged)
     monkeypatch.setattr(calibrate, "measure", lambda _here: (kernels(), 1.0))
-    monkeypatch.setattr(calibrate.os, "getloadavg", lambda: (0.0, 0.0, 0.0))
     cache = tmp_path / "c.json"
     known(cache)
     text = json.loads(cache.read_text())
@@ -137,25 +143,21 @@ def test_damaged_measurements_are_refused_and_measured_anew(
 # ---- compared with ONNX Runtime -------------------------------------------------------------
 
 
-class Reported(list[Kernels]):
-    """What an agent hears of the kernels."""
+@pytest.fixture(scope="module")
+def store(tiny_gguf, tmp_path_factory) -> Store:
+    made = Store(tmp_path_factory.mktemp("store"))
+    for bits in 8, 4:
+        import_file(made, tiny_gguf, f"m{bits}", precision=Precision(bits))
+    return made
 
 
 @pytest.fixture
-def quiet(monkeypatch: pytest.MonkeyPatch):
-    """A machine on which nothing else runs; afterwards the best kernels are in use again."""
-    monkeypatch.setattr(calibrate.os, "getloadavg", lambda: (0.0, 0.0, 0.0))
-    yield
-    native.use(None)
+def experts(store) -> ExpertSet:
+    return loaded(store, 8)
 
 
-@pytest.fixture
-def experts(tiny_gguf, tmp_path) -> ExpertSet:
-    return loaded(Store(tmp_path / "store"), tiny_gguf, 8)
-
-
-def loaded(store: Store, path: Path, bits: int) -> ExpertSet:
-    held = ExpertSet(import_file(store, path, f"m{bits}", precision=Precision(bits)), store)
+def loaded(store: Store, bits: int) -> ExpertSet:
+    held = ExpertSet(store.manifest(f"m{bits}"), store)
     held.load([Lot(0, 0), Lot(1, 3)])
     return held
 
@@ -163,7 +165,7 @@ def loaded(store: Store, path: Path, bits: int) -> ExpertSet:
 def test_kernels_that_agree_with_the_stored_model_are_proven_once(
     quiet, experts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    reported = Reported()
+    reported = []
     calibration = KernelCalibration(tmp_path / "c.json", 1, reported.append)
     calibration.verify(experts)
     assert (calibration.kernels.name, calibration.kernels.warning) == (native.use(None), "")
@@ -185,13 +187,13 @@ def break_kernels(monkeypatch):
 
 @pytest.mark.parametrize("requantized", [False, True])
 def test_4_bits_are_checked_after_8(
-    quiet, experts, tiny_gguf, tmp_path, break_kernels, requantized
+    quiet, experts, store, tmp_path, break_kernels, requantized
 ) -> None:
     KernelCalibration(tmp_path / "c.json", 1, print).verify(experts)
     if requantized:
         experts.load([Lot(2, 0)], requantized=True)
     else:
-        experts = loaded(Store(tmp_path / "store"), tiny_gguf, 4)
+        experts = loaded(store, 4)
     break_kernels(native.use(None))
     calibration = KernelCalibration(tmp_path / "c.json", 1, print)
     calibration.verify(experts)
@@ -199,9 +201,9 @@ def test_4_bits_are_checked_after_8(
 
 
 def test_wrong_kernels_are_replaced_by_plain_ones_which_are_checked_too(
-    quiet, experts, tiny_gguf, tmp_path, break_kernels
+    quiet, experts, store, tmp_path, break_kernels
 ) -> None:
-    best, reported = native.use(None), Reported()
+    best, reported = native.use(None), []
     calibration = KernelCalibration(tmp_path / "c.json", 1, reported.append)
     break_kernels(best)
     calibration.verify(experts)
@@ -216,15 +218,15 @@ def test_wrong_kernels_are_replaced_by_plain_ones_which_are_checked_too(
     assert (again.name, again.warning, again.remembered) == ("plain", found.warning, True)
     break_kernels("plain")
     with pytest.raises(ModelError, match="4 bits"):
-        restarted.verify(loaded(Store(tmp_path / "store"), tiny_gguf, 4))
+        restarted.verify(loaded(store, 4))
 
 
 def test_a_device_whose_plain_kernels_are_wrong_too_serves_no_experts(
-    quiet, tiny_gguf, tmp_path, break_kernels
+    quiet, tiny, tiny_store, tmp_path, break_kernels
 ) -> None:
-    store, events, best = Store(tmp_path / "store"), [], native.use(None)
+    events, best = [], native.use(None)
     loader = Loader(0, events.append, lambda _busy: None)
-    loader.model = OpenModel(import_file(store, tiny_gguf, "m"), store)
+    loader.model = OpenModel(tiny, tiny_store)
     loader.verify = KernelCalibration(tmp_path / "c.json", 1, print).verify
     break_kernels(best, "plain")
     loader.load([Lot(0, 0)], LotForm.RESIDENT)
@@ -274,7 +276,7 @@ def test_one_slow_measurement_does_not_stay(
     quiet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(calibrate, "IDLE_S", 1e9)  # what this test did before does not count
-    file, reported = tmp_path / "c.json", Reported()
+    file, reported = tmp_path / "c.json", []
     true = slow(file)
     monkeypatch.setattr(calibrate, "measure", lambda *_: (true, 1.0))  # whatever the host's load
     calibration = KernelCalibration(file, 1, reported.append)
@@ -292,7 +294,7 @@ def test_one_slow_measurement_does_not_stay(
 def test_work_ends_a_measurement_and_its_worker(quiet, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(calibrate, "IDLE_S", 1e9)
     slow(file := tmp_path / "c.json")
-    reported, before = Reported(), {*psutil.Process().children()}
+    reported, before = [], {*psutil.Process().children()}
     calibration = KernelCalibration(file, 1, reported.append)
     calibration._due_s = 0.0
     calibration.remeasure_if_due(lambda: bool({*psutil.Process().children()} - before))
@@ -304,7 +306,7 @@ def test_what_a_former_quota_allowed_counts_no_longer(
     quiet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(calibrate, "IDLE_S", 1e9)
-    reported, cores = Reported(), [0.5]
+    reported, cores = [], [0.5]
     monkeypatch.setattr(calibrate, "cpu_cores", lambda: cores[0])
     quick = kernels(us=1)
     calibrate.write_cached(tmp_path / "c.json", calibrate.conditions(1), quick.to_json())

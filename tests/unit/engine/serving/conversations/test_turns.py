@@ -137,11 +137,13 @@ def converse(text: ModelText, protocol: str, seed: int, clock, idles: bool = Tru
         history += [answer, Turn("tool" if calls else "user", [passage(step + 1)], call_id=ident)]
 
 
-@pytest.mark.parametrize("seeds", [1, pytest.param(sized(4, 16), marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "seeds", [range(1), pytest.param(range(1, sized(4, 16)), marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("name", [*NAMES, *SWITCHES])
-def test_only_what_is_appended_is_prefilled(text_of, clock, name: str, seeds: int) -> None:
+def test_only_what_is_appended_is_prefilled(text_of, clock, name: str, seeds: range) -> None:
     text, first = text_of(name), sum(name.encode())
-    for seed in range(first, first + seeds):
+    for seed in (first + each for each in seeds):
         converse(text, [*BODIES][seed % len(BODIES)], seed, clock)
 
 

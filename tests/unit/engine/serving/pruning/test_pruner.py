@@ -51,16 +51,22 @@ def applied(pruner: Pruner, kl_budget: float, length: int = 100, **fields) -> Re
     return request
 
 
+def complete_search(model: OpenModel, pruner: Pruner) -> None:
+    while pruner.advance():
+        finish(model)
+
+
 def searched(model: OpenModel, folder: Path) -> list[PruningState]:
     pruner, reports = pruner_of(model, folder)
     assert "being measured between requests, 0 % done" in applied(pruner, 0.03).unpruned_reason
-    while pruner.advance():
-        finish(model)
+    complete_search(model, pruner)
     return reports
 
 
-def test_devices_that_each_hold_half_find_the_schedules_of_one(store, model, tmp_path) -> None:
-    *progress, result = searched(model, tmp_path / "alone")
+def test_the_schedules_are_the_same_alone_after_interruptions_and_on_two_halves(
+    store, model, tmp_path
+) -> None:
+    *progress, result = undisturbed = searched(model, tmp_path / "alone")
     percents = [each.search_percent for each in progress]
     assert percents == sorted(percents)
     assert (percents[0], percents[-1] > 95, result.search_percent) == (0, True, None)
@@ -68,16 +74,24 @@ def test_devices_that_each_hold_half_find_the_schedules_of_one(store, model, tmp
     assert sum(result.schedules[-1].experts) < 6
     assert pruner_of(model, tmp_path / "alone")[1] == [result], "they are kept"
     assert not model.kv.pinned_bytes()
+
     with (
         closing(Device(model.manifest, store, A, LOW)) as first,
         closing(Device(model.manifest, store, B, HIGH)) as second,
     ):
         assert searched(gathered([first, second])[0].model, tmp_path / "group")[-1] == result
 
-
-def complete_search(model: OpenModel, pruner: Pruner) -> None:
+    activity = model.local.activity
+    pruner, reports = pruner_of(model, tmp_path / "interrupted")
+    applied(pruner, 0.03)
     while pruner.advance():
+        model.scheduler.turn()
+        activity.mark("a request", len(reports) % 5 == 0)
         finish(model)
+        activity.mark("a request", False)
+        activity._quiet_at_s = 0
+    assert len(reports) > len(undisturbed), "interrupted measurements are repeated"
+    assert reports[-1] == result
 
 
 def test_a_long_prompt_adds_attention_to_stored_schedules(model, tmp_path) -> None:
@@ -118,21 +132,6 @@ def test_a_dense_model_prunes_the_attention_of_long_prompts(store, tmp_path) -> 
     assert (pruning.experts, pruning.page_percent > 0) == (b"", True)
     short = applied(restarted, 0.2, 1000)
     assert (short.pruning, short.transfer_budget) == (None, 0.2)
-
-
-def test_interrupted_measurements_are_repeated(model, tmp_path) -> None:
-    activity = model.local.activity
-    pruner, reports = pruner_of(model, tmp_path / "interrupted")
-    applied(pruner, 0.03)
-    while pruner.advance():
-        model.scheduler.turn()
-        activity.mark("a request", len(reports) % 5 == 0)
-        finish(model)
-        activity.mark("a request", False)
-        activity._quiet_at_s = 0
-    undisturbed = searched(model, tmp_path / "undisturbed")
-    assert len(reports) > len(undisturbed)
-    assert reports[-1] == undisturbed[-1]
 
 
 def test_a_search_that_fails_begins_again_with_the_next_request(model, tmp_path) -> None:

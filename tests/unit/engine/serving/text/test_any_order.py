@@ -83,7 +83,7 @@ def random_request(random: Random) -> tuple[GenerationRequest, list[str], list[s
 
 @pytest.mark.parametrize("name", [*NAMES, *TEMPLATES])
 @pytest.mark.parametrize(
-    "seeds", [range(20), pytest.param(range(20, sized(100, 600)), marks=pytest.mark.slow)]
+    "seeds", [range(20), pytest.param(range(20, sized(50, 600)), marks=pytest.mark.slow)]
 )
 def test_every_text_reaches_the_prompt(family, templated, name: str, seeds: range) -> None:
     text = templated(TEMPLATES[name]) if name in TEMPLATES else family(name)

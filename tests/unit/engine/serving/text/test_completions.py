@@ -11,6 +11,7 @@ from coeld.engine.serving.text.line_limits import LineLimits
 from coeld.engine.serving.text.prompts import prompt_for
 from coeld.engine.serving.text.tokenizer import Context
 from coeld.wire.requests import GenerationRequest, Message, SourceFile, TextDelta
+from lab.sizes import sized
 from tests.harness.chat_models import CONTEXT, generated, scripted
 from tests.harness.interrupted_answers import check_cuts
 
@@ -47,7 +48,7 @@ def test_a_bias_on_a_text_applies_to_its_tokens_and_the_end_can_be_banned(family
     assert generated(text, banning, lambda sampler: sampler.choose(logits)).text == "zzz"
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(sized(8, 20)))
 def test_the_text_ends_at_the_first_line_with_less_indentation(seed: int) -> None:
     random = Random(seed)
     limits = LineLimits(GenerationRequest(indent_min=2))

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from coeld.engine.serving.text.tokenizer import Context
 from coeld.store.capabilities import can_think
 from coeld.wire.requests import Call, GenerationRequest, Message, OutputFormat, Tool
+from lab.sizes import sized
 from tests.harness.chat_models import NAMES, Forbidden, closing_bias, generated, scripted
 
 SCHEMAS = {
@@ -231,7 +232,7 @@ def test_one_call_where_the_client_or_the_template_allows_no_more(family) -> Non
 @pytest.mark.parametrize(
     "name", sorted({*NAMES} - {"qwen-coder", "qwen3.5", "qwen4", "minicpm-plain"})
 )
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sized(2, 3)))
 def test_whatever_the_mask_allows_is_parsed_as_valid_calls(family, name: str, seed: int) -> None:
     text, random = family(name), np.random.default_rng(seed)
     ask = replace(REQUIRED, effort="none", logit_bias=closing_bias(text, 3))

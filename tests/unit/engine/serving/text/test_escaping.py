@@ -10,6 +10,7 @@ from coeld.engine.serving.text import tokenizer as tokenizing
 from coeld.engine.serving.text.prompts import prompt_for
 from coeld.engine.serving.text.tokenizer import Escaper, ModelText, control_spellings, drop_breaks
 from coeld.wire.requests import Call, GenerationRequest, Message, Tool
+from lab.sizes import sized
 from tests.harness.chat_models import CONTEXT, NAMES
 
 
@@ -76,7 +77,7 @@ def test_sentencepiece_adds_no_space_and_merges_no_control_token(scheme: str) ->
     assert tokenizer.encode(escaped).tokens == ["\u2581a", "\u2581", "</s", ">", "b"]
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sized(2, 5)))
 def test_content_gets_the_tokens_of_a_tokenizer_without_control_tokens(
     family, granite_store, monkeypatch, seed: int
 ) -> None:

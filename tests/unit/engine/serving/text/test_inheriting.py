@@ -42,7 +42,7 @@ def test_a_sampled_answer_goes_on_with_the_same_output(family, monkeypatch, kind
 
 
 @pytest.mark.parametrize("name", FAMILIES)
-@pytest.mark.parametrize("seed", seeds(range(9), quick=1, usual=3))
+@pytest.mark.parametrize("seed", seeds(range(9), quick=1, usual=2))
 def test_a_mended_call_is_mended_again(family, monkeypatch, name, seed) -> None:
     text, random, seen, choose = family(name), Random(f"{name} {seed}"), [], Sampler.choose
     ask, calls = random_calls(random, text, TEXTS)

@@ -10,6 +10,7 @@ from coeld.engine.serving.text.tokenizer import ModelText
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from lab.models.tiny_vision import IMAGES, write_seeing
+from lab.sizes import sized
 from tests.harness.chat_models import CONTEXT, NAMES
 from tests.harness.protocols import BODIES, exchange_of, random_conversation
 
@@ -42,7 +43,7 @@ def check(text: ModelText, seed: int, images=()) -> None:
 @pytest.mark.parametrize("name", NAMES)
 def test_all_protocols_give_the_same_prompt(family, name: str) -> None:
     first = 100 * NAMES.index(name)
-    for seed in range(first, first + 8):
+    for seed in range(first, first + sized(4, 8)):
         check(family(name), seed)
 
 

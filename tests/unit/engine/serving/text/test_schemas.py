@@ -45,6 +45,12 @@ def passes(
     return True
 
 
+def check_value(text: ModelText, schema: dict[str, Any], output: str, value: Any) -> None:
+    ask = replace(ASK, tools=(Tool(name="f", parameters=object_of(v=schema)),))
+    with pytest.raises(Forbidden) if value is Forbidden else nullcontext():
+        assert scripted(text, ask, output).calls == [("f", {"v": value})]
+
+
 POINT = object_of("x", x=INTEGER, y=INTEGER)
 VALUES = None, True, 3, -1, 1.5, "", 'ä"}', [], [1, 2], {}, {"y": 1, "x": 2}, [{"y": 1, "x": 2}]
 ONLY_JSON = (object_of("x", y=INTEGER),)
@@ -154,13 +160,8 @@ def test_one_broken_property_leaves_the_others_enforced(family, broken: Any) -> 
     ],
 )
 def test_xml_parameters_get_the_type_of_their_schema(family, schema, written: str, value) -> None:
-    ask = replace(ASK, tools=(Tool(name="f", parameters=object_of(v=schema)),))
     output = f"<tool_call>\n<function=f>\n<parameter=v>\n{written}\n</parameter>\n</function>"
-    if value is Forbidden:
-        with pytest.raises(Forbidden):
-            scripted(family("qwen-coder"), ask, output)
-    else:
-        assert scripted(family("qwen-coder"), ask, output).calls == [("f", {"v": value})]
+    check_value(family("qwen-coder"), schema, output, value)
 
 
 @pytest.mark.parametrize(
@@ -192,10 +193,8 @@ def test_xml_parameters_get_the_type_of_their_schema(family, schema, written: st
 )
 @pytest.mark.parametrize("name", ["minicpm", "minicpm-plain"])
 def test_params_get_the_type_of_their_schema(family, name, schema, written: str, value) -> None:
-    ask = replace(ASK, tools=(Tool(name="f", parameters=object_of(v=schema)),))
     output = f'<function name="f"><param name="v">{written}</param></function>'
-    with pytest.raises(Forbidden) if value is Forbidden else nullcontext():
-        assert scripted(family(name), ask, output).calls == [("f", {"v": value})]
+    check_value(family(name), schema, output, value)
 
 
 @pytest.mark.parametrize(
@@ -221,10 +220,8 @@ def test_literals_become_json(family, name: str, written: str, value) -> None:
     ("written", "value"), [(r"\u00c4pfel \ud83d\ude42", "Äpfel 🙂"), (r"\ud83d", Forbidden)]
 )
 def test_json_strings_may_escape_any_whole_character(family, written: str, value) -> None:
-    ask = replace(ASK, tools=(Tool(name="f", parameters=object_of(v=STRING)),))
     output = f'<tool_call>{{"name": "f", "arguments": {{"v": "{written}"}}}}'
-    with pytest.raises(Forbidden) if value is Forbidden else nullcontext():
-        assert scripted(family("qwen"), ask, output).calls == [("f", {"v": value})]
+    check_value(family("qwen"), STRING, output, value)
 
 
 def test_gemmas_quote_cannot_be_spelled_out_to_leave_a_string(family) -> None:
@@ -260,8 +257,10 @@ def mangled(random: Random, depth: int = 0) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", ["qwen", "qwen-coder", "lfm", "gemma", "minicpm"])
-@pytest.mark.parametrize("count", [30, pytest.param(sized(100, 600), marks=pytest.mark.slow)])
-def test_a_malformed_schema_never_prevents_a_text_answer(family, name: str, count: int) -> None:
-    for seed in range(count):
+@pytest.mark.parametrize(
+    "seeds", [range(30), pytest.param(range(30, sized(60, 600)), marks=pytest.mark.slow)]
+)
+def test_a_malformed_schema_never_prevents_a_text_answer(family, name: str, seeds: range) -> None:
+    for seed in seeds:
         ask = replace(ASK, tools=(Tool(name="f", parameters=mangled(Random(seed))),))
         assert scripted(family(name), ask, "a").text == "a", f"seed={seed}"

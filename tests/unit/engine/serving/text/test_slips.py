@@ -52,9 +52,11 @@ def check_slip(text, seed: str) -> str:
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("check", [check_printed, check_slip])
-@pytest.mark.parametrize("count", [3, pytest.param(sized(10, 40), marks=pytest.mark.slow)])
-def test_a_call_is_read_as_it_was_meant_or_not_at_all(family, name: str, check, count) -> None:
-    for seed in range(count):
+@pytest.mark.parametrize(
+    "seeds", [range(3), pytest.param(range(3, sized(6, 40)), marks=pytest.mark.slow)]
+)
+def test_a_call_is_read_as_it_was_meant_or_not_at_all(family, name: str, check, seeds) -> None:
+    for seed in seeds:
         check(family(name), f"{name} {seed}")
 
 

@@ -47,8 +47,8 @@ def written(pieces: list[OutputPiece]) -> str:
     return "".join(said.text for said in pieces if said.kind == "text")
 
 
-def encode_chat(text: ModelText, messages: list[Message], context: int | None = None) -> list[int]:
-    return text.tokens(prompt_of(text, GenerationRequest(messages=tuple(messages))), context)
+def encode_chat(text: ModelText, messages: list[Message]) -> list[int]:
+    return text.tokens(prompt_of(text, GenerationRequest(messages=tuple(messages))))
 
 
 @pytest.mark.parametrize("seed", range(sized(10, 60)))
@@ -216,6 +216,7 @@ def test_a_template_is_told_the_end_token_and_that_there_are_no_tools(tiny, tiny
         ("{{ 1 / (messages | length * 0) }}", "division"),
         ("{% for i in range(200000) %}{% endfor %}", "[Rr]ange"),
         ("{{ (messages[0].content | list).pop(7) }}", "pop"),
+        ("{{ messages.__class__.__mro__[1].__subclasses__() }}", "unsafe"),  # the sandbox
     ],
 )
 def test_messages_the_template_refuses_are_the_callers_mistake(
@@ -225,14 +226,6 @@ def test_messages_the_template_refuses_are_the_callers_mistake(
     text.template = text.template.environment.from_string(template)
     with pytest.raises(BadRequest, match=said):
         encode_chat(text, [Message(role="system", content="x")])
-
-
-def test_a_hostile_template_cannot_reach_python(tiny, tiny_store) -> None:
-    text = ModelText(tiny, tiny_store)
-    source = "{{ messages.__class__.__mro__[1].__subclasses__() }}"
-    text.template = text.template.environment.from_string(source)
-    with pytest.raises(BadRequest):
-        encode_chat(text, [Message(role="user", content="x")])
 
 
 def byte_level() -> Tokenizer:

@@ -46,12 +46,16 @@ def devices(store):
         each.close()
 
 
-def logits(device: Device) -> np.ndarray:
+def asked_about(device: Device, frames: dict, **fields):
     ask = GenerationRequest(
-        messages=(Message(role="user", content="".join(FRAMES)),), images=FRAMES
+        messages=(Message(role="user", content="".join(frames)),), images=frames
     )
     prompt = prompt_for(device.model.text, ask, Context(4096, "", ""))
-    return device.ask(1, prompt.tokens, images=prompt.images, sampler=Recording()).sampler.logits[0]
+    return device.ask(1, prompt.tokens, images=prompt.images, **fields)
+
+
+def logits(device: Device) -> np.ndarray:
+    return asked_about(device, FRAMES, sampler=Recording()).sampler.logits[0]
 
 
 def test_a_job_goes_to_who_finishes_it_first() -> None:
@@ -82,12 +86,7 @@ def test_eight_frames_spread_evenly_and_survive_failures(devices, monkeypatch) -
 
 
 def still(device: Device, **fields):
-    frames = dict.fromkeys(FRAMES, image_file(40, 30))
-    ask = GenerationRequest(
-        messages=(Message(role="user", content="".join(frames)),), images=frames
-    )
-    prompt = prompt_for(device.model.text, ask, Context(4096, "", ""))
-    return device.ask(1, prompt.tokens, images=prompt.images, **fields)
+    return asked_about(device, dict.fromkeys(FRAMES, image_file(40, 30)), **fields)
 
 
 def test_each_device_fuses_its_frames_and_no_exact_request_reuses_them(devices) -> None:
@@ -114,9 +113,9 @@ def test_a_device_without_memory_for_a_clip_encodes_single_tiles(devices) -> Non
     assert [each.tiles for each in devices] == [2, 2, 2, 2]
 
 
-@pytest.mark.parametrize(
-    ("frames", "size", "why"),
-    [
+def test_a_bad_tile_is_refused(devices) -> None:
+    peers, vision = devices[0].peers, devices[0].model.manifest.vision
+    for frames, size, why in (
         ([[[0]]], 432, "another vision"),
         ([[[0]]], 431, "a tile"),
         ([], 432, "a tile"),
@@ -124,12 +123,9 @@ def test_a_device_without_memory_for_a_clip_encodes_single_tiles(devices) -> Non
         ([[[0, 0]]], 432, "a tile"),
         ([[[1, 0]]], 864, "a tile"),
         ([[[0, 1], [2]]], 1296, "a tile"),
-    ],
-)
-def test_a_bad_tile_is_refused(devices, frames: list, size: int, why: str) -> None:
-    peers, vision = devices[0].peers, devices[0].model.manifest.vision
-    graph = "0" * 64 if "vision" in why else vision.graph.sha256
-    with peers.connect([B])[0] as peer:
-        peer.ask(Encode(graph, 9, bytes(size), frames))
-        with pytest.raises(PeerError, match=why):
-            peers.replies([peer])
+    ):
+        graph = "0" * 64 if "vision" in why else vision.graph.sha256
+        with peers.connect([B])[0] as peer:
+            peer.ask(Encode(graph, 9, bytes(size), frames))
+            with pytest.raises(PeerError, match=why):
+                peers.replies([peer])
