@@ -336,6 +336,7 @@ def test_a_decoded_layer_takes_few_dispatches_and_copies_no_weights(moe) -> None
 
 @pytest.mark.slow
 @pytest.mark.model
+@pytest.mark.full
 def test_granite_with_some_layers_on_the_gpu_predicts_what_the_cpu_does(granite_store) -> None:
     manifest = granite_store.manifest(GRANITE)
     model, reference = opened(manifest, granite_store), opened(manifest, granite_store)
