@@ -6,14 +6,14 @@ from lab.sizes import sized
 from scripts.release.step import PYTEST, Step
 
 ARM = "gcc-aarch64-linux-gnu libc6-dev-arm64-cross"
-KERNEL_TOOLS = f"{ARM} qemu-user libsimde-dev clang-format"
+KERNEL_TOOLS = f"{ARM} qemu-user libsimde-dev"
 CONTAINERS = "podman runc mmdebstrap iproute2"
 VIRTUAL_PI = "mmdebstrap qemu-system-arm kmod cpio e2fsprogs openssh-client iproute2"
 TEST_TOOLS = "mosquitto chromium libssl-dev libvulkan1 curl iproute2 nftables openssl systemd"
 OLD_RELEASES = "6859a38e", "2bc6aa98", "afa80b9", "cb53671a", "16011ae2"
 OWN_STEPS = (
     *("api", "broker", "clients", "promises", "fuzz"),
-    *("faults", "netlab", "installed", "native"),
+    *("faults", "netlab", "installed", "native", "sim"),
 )
 MANUAL = "README.md", "docs", ":!docs/benchmarks.md"
 """Tests run the commands and programs that these pages show."""
@@ -65,12 +65,13 @@ INSTALL = Step("install", "scripts/test --all --parity --install", 60, is_setup=
 PACKAGE = script("package", f"{YIELDING}scripts/package", 40, packages=ARM)
 IMAGE = Step("image", "scripts/image", 40, packages=CONTAINERS, root=True)
 SOAK = script("soak", "scripts/soak", 80, inputs=FAULTS, root=True)
-KERNELS = suite("kernels", "tests/native", 90, prefix=YIELDING, packages=KERNEL_TOOLS)
+COMPUTE = suite("compute", "tests/native tests/sim", 90, prefix=YIELDING, packages=KERNEL_TOOLS)
 TESTS = suite(
     "tests",
     " ".join([workers(sized(0, 2)), *(f"--ignore=tests/{folder}" for folder in OWN_STEPS)]),
     90,
     prefix=ONE_THREAD,
+    packages="qemu-user",
 )
 API = suite("api", "tests/api tests/broker tests/promises tests/fuzz tests/clients", 60)
 SWARMS = suite("swarms", f"{workers(2)} tests/faults", 120)
@@ -109,12 +110,12 @@ REHEARSAL = script(
 
 PHASES = [
     [[INSTALL], [IMAGE]],
-    [[IDLE]],
-    [[TIMING, FAULT_TABLE], [PACKAGE, ARM_BOARD], [KERNELS, PARITY]],
-    [[SOAK], [SWARMS, REHEARSAL, API], [NETLAB, HOMES, ONNXRUNTIME, OFFLINE], [INSTALLED], [TESTS]],
+    [[IDLE, REHEARSAL]],
+    [[TIMING, FAULT_TABLE, HOMES], [PACKAGE, ARM_BOARD], [COMPUTE, PARITY]],
+    [[SOAK], [API, SWARMS], [NETLAB, ONNXRUNTIME, OFFLINE], [INSTALLED], [TESTS]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
-Only yielding steps run beside those that measure silence. REHEARSAL and API share a lane, because
-each needs much memory.
+Only yielding steps run beside those that measure silence. API comes first in its lane, because one
+of its tests needs 12 GB of free memory.
 """
