@@ -241,7 +241,7 @@ def pending_work(devices: Sequence[Daemon]) -> str:
             "changes its layout": last and last["number"] != routes["epoch"],
             "awaits loads or releases": any(each["serving"] != each["claimed"] for each in members),
             "fetches weights": status["weights"]["fetching"],
-            "copies KV pages": status["engine"]["stats"].get("copying", True),
+            "copies KV pages": (status["engine"]["stats"] or {}).get("copying", True),
         }
         if found := [what for what, is_pending in work.items() if is_pending]:
             return f"{device.name} {', '.join(found)}"

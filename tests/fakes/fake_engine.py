@@ -84,8 +84,8 @@ class FakeEngine:
                 self.send(events.Pong())
             case commands.RunSelfTest():
                 self.send(events.SelfTestEnded(True))
-            case commands.GetStats():
-                self.send(self.stats())
+            case commands.GetStats(slot):
+                self.send(self.stats(slot))
             case commands.Generate(slot, ident, ask):
                 self.generate(slot, ident, ask)
             case commands.RunEncoder():
@@ -107,7 +107,7 @@ class FakeEngine:
         self.requests = {key: job for key, job in self.requests.items() if job.slot != slot}
         self.lots.clear()
 
-    def stats(self) -> EngineStats:
+    def stats(self, slot: int | None) -> EngineStats:
         """It preempts nothing, so that field shows tests how many requests were cancelled."""
         return EngineStats(
             rss_bytes=0,
@@ -122,7 +122,7 @@ class FakeEngine:
             refused=0,
             idle_s=None,
             lots=len(self.lots),
-            steps="fake",
+            steps="" if slot is None else "fake",
         )
 
     def generate(self, slot: int, ident: str, ask: GenerationRequest) -> None:

@@ -12,6 +12,7 @@ import math
 import os
 import signal
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, assert_never
@@ -99,8 +100,10 @@ class EngineClient:
         self._emit = emit
         self._process: Child | None = None
         self._address: tuple[str, int] | None = None
-        self._stats: EngineStats | None = None
-        self._stats_changed = asyncio.Event()
+        self._stats: dict[int | None, EngineStats] = {}
+        """Holds the last reply for each slot, and under None the last of all."""
+        self._stats_queries: deque[tuple[int | None, asyncio.Event]] = deque()
+        """The engine replies to these in order."""
         self.kernels: Kernels | None = None
         """This is None until an engine has got ready."""
         self._pong = events.Pong()
@@ -153,10 +156,11 @@ class EngineClient:
     async def stats(self, slot: int | None = None) -> EngineStats | None:
         """Return the engine's stats with details of that slot, or the last ones if it is late."""
         if self._process:
-            self._stats_changed.clear()
+            answered = asyncio.Event()
+            self._stats_queries.append((slot, answered))
             self._send(GetStats(slot))
-            await wait_at_most(self._stats_changed, STATS_S)
-        return self._stats
+            await wait_at_most(answered, STATS_S)
+        return self._stats.get(slot)
 
     def probe(self) -> int:
         """Ping the engine, and return a number that grows as long as it sends events or is in a
@@ -248,6 +252,7 @@ class EngineClient:
             log.exception("the engine cannot start")
         finally:
             self._process = None
+            self._stats_queries.clear()
             self._gone(unpack_work(os.pread(work_log_fd, LOG_BYTES, 0)))
             _log_exit(await process.stop(), self._was_killed)
 
@@ -347,9 +352,12 @@ class EngineClient:
                 self._watchdog.pong(event.steps)
             case events.Pausing(begins):
                 self._watchdog.pause(begins)
+            case EngineStats() if self._stats_queries:
+                index, answered = self._stats_queries.popleft()
+                self._stats[index] = self._stats[None] = event
+                answered.set()
             case EngineStats():
-                self._stats = event
-                self._stats_changed.set()
+                raise FrameError("stats came that nobody has asked for")
             case events.SelfTestEnded(passed):
                 self._emit(DeviceTested(passed))
             case events.KvMemoryChanged(lacks_kv_memory):

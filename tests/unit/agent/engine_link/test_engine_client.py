@@ -81,6 +81,23 @@ def test_a_request_for_a_version_that_cannot_be_opened_learns_why(
     asyncio.run(main())
 
 
+def test_a_models_stats_are_never_the_reply_to_another_query(tiny_store) -> None:
+    async def main() -> None:
+        async with started(tiny_store) as swarm:
+            while not await swarm.engine.stats(0):
+                continue
+            async with asyncio.TaskGroup() as group:
+                asked = [group.create_task(swarm.engine.stats(slot)) for slot in (None, 0, None)]
+            assert asked[1].result().steps == "fake"
+            await swarm.ask()  # all replies have come
+            os.kill(swarm.engine.pid, signal.SIGSTOP)
+            late = await swarm.engine.stats(0)
+            os.kill(swarm.engine.pid, signal.SIGCONT)
+            assert late.steps == "fake"
+
+    asyncio.run(main())
+
+
 def test_a_real_engine_that_hangs_in_an_answer_is_replaced(tiny_store, monkeypatch, caplog) -> None:
     async def main() -> None:
         options = {"context_tokens": 256, "calibration": str(calibration())}
