@@ -246,10 +246,10 @@ def broker(folder: Path, model: str) -> Iterator[Row]:
 
 def during_load(folder: Path, model: str) -> Iterator[Row]:
     """Five devices, any three of which have room for everything: not all lots are served twice.
-    The sole owner of some dies, and then whoever loads for it, which is not the entry: that has
+    The sole owner of some dies, and then the standby that loads them: the last device, which has
     least room. KV pages are lost with the standby, and the model is divided anew."""
     half_mb = budget_mb(1 / 2, model)  # whole layers are too coarse for a small model
-    budgets_mb = [half_mb * 7 // 12, *[half_mb * 3 // 4] * 4]
+    budgets_mb = [*[half_mb * 3 // 4] * 4, half_mb * 7 // 12]
     with swarm(folder, model, budgets_mb, **GROUP) as bench:
         bench.use_prompt(PROMPT, 120)
         dead: list[Member] = []
