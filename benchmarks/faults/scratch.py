@@ -1,9 +1,11 @@
 """Provides a run with a folder and a model."""
 
 import os
+import shutil
+import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from coeld.store.store import Store
@@ -15,11 +17,19 @@ from lab.models.importing import import_file
 
 @contextmanager
 def scratch(keep: Path | None) -> Iterator[Path]:
+    """Without `keep`, the folder stays only if the run raises driver.Failed."""
     if keep is not None:
         yield keep.absolute()
         return
-    with tempfile.TemporaryDirectory(prefix="coeld-faults-") as folder:
-        yield Path(folder)
+    folder = Path(tempfile.mkdtemp(prefix="coeld-faults-"))
+    with ExitStack() as cleanup:
+        cleanup.callback(shutil.rmtree, folder)
+        try:
+            yield folder
+        except driver.Failed:
+            cleanup.pop_all()
+            print(f"The logs stay in {folder}.", file=sys.stderr)
+            raise
 
 
 def own_store(folder: Path) -> Store:
