@@ -79,7 +79,7 @@ def write_files(root: Path) -> None:
     download_wheels(root / "wheels", "aarch64", virtual_pi.PYTHON)
     (root / "wheels/next").mkdir()
     next_wheel(next(root.glob("wheels/coeld-*.whl")), root / "wheels/next", NEXT_VERSION, {})
-    write_smollm2(root / "smollm2.gguf", root.with_name("checkpoint"))
+    write_smollm2(root / "smollm2.gguf")
     write_tiny_llama(root / "floats.gguf", kind=GGMLQuantizationType.F16)
     for folder in "checkout/coeld", "etc":
         (root / folder).mkdir(parents=True)

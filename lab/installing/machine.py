@@ -18,7 +18,7 @@ from lab.waiting import until
 ROOT = Path(__file__).resolve().parents[2]
 LOCK = ROOT / "coeld/constraints.txt"
 CACHE = Path(os.environ.get("COELD_BUILD_CACHE") or ROOT / ".demo").absolute()
-"""This keeps what is slow to make: Debian roots, earlier releases, and machines' object files."""
+"""This keeps what is slow to make: Debian roots, earlier releases, checkpoints and object files."""
 OBJECTS = "COELD_BUILD_CACHE=/objects"
 """With this variable, a source install in a machine reuses the objects of earlier ones."""
 NEEDED = ("mmdebstrap", "systemd-nspawn", "nsenter", "dpkg-deb", "hardlink")

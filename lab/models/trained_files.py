@@ -10,8 +10,11 @@ from huggingface_hub import snapshot_download
 
 from coeld.importing.encoders.encoder_import import open_local
 from coeld.importing.sources.catalogue import lookup
+from lab.installing.machine import CACHE
 from lab.models.memory_checkpoint import MemoryCheckpoint, gguf_spelling
 from lab.models.tiny_files import write_gguf
+
+SMOLLM2 = "smollm2-135m-instruct"
 
 
 def download(name: str, folder: Path) -> None:
@@ -19,6 +22,12 @@ def download(name: str, folder: Path) -> None:
     repository, commit = lookup(name).source.removeprefix("hf:").split("@")
     files = ["*.json", "*.safetensors"]
     snapshot_download(repository, revision=commit, local_dir=folder, allow_patterns=files)
+
+
+def smollm2_checkpoint() -> Path:
+    """Return its folder. Only the first call needs the hub, and `scripts/test` makes that."""
+    download(SMOLLM2, folder := CACHE / "checkpoints" / SMOLLM2)
+    return folder
 
 
 def vocabulary_keys(folder: Path, pre_tokenizer: str) -> dict[str, Any]:
@@ -48,10 +57,9 @@ def vocabulary_keys(folder: Path, pre_tokenizer: str) -> dict[str, Any]:
     }
 
 
-def write_smollm2(path: Path, folder: Path) -> None:
-    """Writes SmolLM2 135M Instruct in Q8_0. Its checkpoint is downloaded to `folder`."""
-    download("smollm2-135m-instruct", folder)
-    source = open_local(folder)
+def write_smollm2(path: Path) -> None:
+    """Writes SmolLM2 135M Instruct in Q8_0."""
+    source = open_local(folder := smollm2_checkpoint())
     config = {key: value for key, value in source.config.items() if value is not None}
     tensors = {name: source.read(name) for name in source.tensors}
     converted = gguf_spelling("llama", MemoryCheckpoint("huggingface", config, tensors))

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from huggingface_hub import snapshot_download
 from msgspec.structs import replace
 
 from coeld.engine.parallel.transport.client import Peers
@@ -21,6 +20,7 @@ from coeld.importing.sources.catalogue import lookup
 from coeld.sizing.facts import CHUNK_TOKENS
 from lab import SWARM
 from lab.engines.layouts import Span, layout_of
+from lab.models.trained_files import smollm2_checkpoint
 from lab.sizes import sized
 from lab.waiting import WAIT_S
 from tests.conftest import REAL_MODEL
@@ -54,14 +54,11 @@ def model(real_store) -> OpenModel:
 
 
 @pytest.fixture(scope="module")
-def reference(tmp_path_factory, real_store) -> gguf_numpy.Reference:
+def reference(real_store) -> gguf_numpy.Reference:
     source = lookup(REAL_MODEL).source
     installed = real_store.manifest(REAL_MODEL).source
     assert installed == source, f"an older copy is installed: coeld model rm {REAL_MODEL}"
-    repository, commit = source.removeprefix("hf:").split("@")
-    folder, files = tmp_path_factory.mktemp("download"), ["config.json", "model.safetensors"]
-    snapshot_download(repository, revision=commit, allow_patterns=files, local_dir=folder)
-    return hf_llama.load(folder)
+    return hf_llama.load(smollm2_checkpoint())
 
 
 @pytest.mark.parametrize("count", [192, pytest.param(512, marks=pytest.mark.slow)])
