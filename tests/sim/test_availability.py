@@ -80,6 +80,22 @@ def test_a_fatal_request_ends_only_itself_and_blames_nobody(count, layers, promp
     run(scene, count, layers=layers)
 
 
+def test_after_a_restart_an_answer_resumes_before_a_prompt_at_another_member() -> None:
+    async def scene(swarm) -> None:
+        members = await swarm.roles()
+        answer = members[0].ask(30)
+        await asyncio.sleep(1)
+        prompt, sent = members[-1].ask(1), len(answer.times_s)
+        await asyncio.sleep(0.01)
+        for member in members:
+            member.kill_engine()
+        await swarm.finish()
+        swarm.assert_all_answered()
+        assert answer.times_s[sent + 2] < prompt.times_s[0]
+
+    run(scene, layers=5)
+
+
 @pytest.mark.parametrize(("count", "layers"), [(1, 13), (3, 5), (4, 10)])
 def test_an_answer_outlasts_unrelated_deaths_in_its_passes(count: int, layers: int) -> None:
     async def scene(swarm) -> None:

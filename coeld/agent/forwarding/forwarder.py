@@ -68,7 +68,8 @@ GOSSIP_S: Final = 0.5
 """The news of an engine's death has normally arrived long before this time."""
 POLL_S: Final = 0.02
 REQUEUE_S: Final = 0.5
-"""After a failure, a request that was only waiting lets the running answers resume first."""
+"""After a failure, a request that was only waiting lets the running answers resume first. After a
+restart every prompt does: if it is fatal, they are then not suspected of its next death too."""
 
 log = logging.getLogger(__name__)
 
@@ -192,6 +193,8 @@ class Forwarder:
             if failure and not isinstance(failure, EngineHung):  # else it waits for its disk
                 if not await self._await_restart(job):
                     raise failure
+                if not continuation.tokens:
+                    await asyncio.sleep(REQUEUE_S)
                 continue
             ask = continuation.request(is_remote=coordinator != self.me)
             events = self._attempt(job, coordinator, ask, tokens)
