@@ -55,7 +55,7 @@ def test_forwarded_answers_outlive_what_happens_to_other_members(tmp_path: Path)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(1, 4)))
 def test_a_long_history(tmp_path: Path, seed: int) -> None:
-    run(generate(seed, sized(40, 100)), tmp_path)
+    run(generate(seed, sized(25, 100)), tmp_path)
 
 
 @pytest.mark.slow

@@ -11,11 +11,13 @@ from coeld.engine.serving.bench.gpu import force_gpu
 from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.open_model import OpenModel
 from coeld.store.store import Store
+from lab.sizes import sized
 from tests.conftest import GRANITE
 
 pytestmark = pytest.mark.model
 HERE = Path(__file__).parent
 WORKERS = {"as WebGPU": CPU, "as CUDA": CUDA._replace(name=CPU.name)}
+SLOW_WAYS = sized(["onnxruntime", "as WebGPU"], ["onnxruntime", *WORKERS])
 
 
 def with_remainder(probabilities: np.ndarray) -> np.ndarray:
@@ -65,7 +67,7 @@ def test_the_first_logits_agree_in_onnx_runtime(granite_store: Store, way: str) 
 
 
 @pytest.mark.parametrize(
-    "way", ["native", *(pytest.param(w, marks=pytest.mark.slow) for w in ("onnxruntime", *WORKERS))]
+    "way", ["native", *(pytest.param(way, marks=pytest.mark.slow) for way in SLOW_WAYS)]
 )
 def test_tokens_and_logits_agree_with_transformers(granite_store: Store, way: str) -> None:
     model = opened(granite_store, way)

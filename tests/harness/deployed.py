@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from coeld.store.store import Store
 from lab.installing.lan import SETTLE_S, Lan
 from lab.installing.machine import ROOT, next_wheel
+from lab.sizes import sized
 from lab.waiting import until
 
 NAME = "coeld.local"
@@ -69,7 +70,7 @@ class Client(threading.Thread):
         self.texts: set[str] = set()
 
     def run(self) -> None:
-        while not self.stop.wait(0.5):
+        while not self.stop.wait(sized(1.5, 0.5)):
             if (text := ask(self.network, self.key, self.host)) is not None:
                 self.texts.add(text)
                 self.times_s.append(time.monotonic())

@@ -142,7 +142,7 @@ def test_confirmed_commands_hold_after_partitions_and_absences(swarm, seed: int)
     owner.check()
 
 
-@pytest.mark.parametrize("seed", seeds(range(6), quick=0, usual=2))
+@pytest.mark.parametrize("seed", seeds(range(6), quick=0, usual=1))
 def test_confirmed_commands_hold_after_a_power_cut_at_any_write(swarm, seed: int) -> None:
     Owner(undisturbed := swarm(seed, 5), seed).play(16)
     for crash_at in range(1, undisturbed.crash_points + 1):

@@ -46,12 +46,12 @@ def check_growth(model: str, profile: str, link: str, workload: WorkloadSummary)
                 assert before.prefill_ns >= 1.2 * after.prefill_ns, case
 
 
-@pytest.mark.parametrize("seed", seeds(range(60), quick=2))
+@pytest.mark.parametrize("seed", seeds(range(60), usual=2))
 def test_one_more_device_never_hurts_the_default_workload(seed: int) -> None:
     check_growth(*CASES[seed], DEFAULT_WORKLOAD)
 
 
-@pytest.mark.parametrize("seed", seeds(range(20), quick=0))
+@pytest.mark.parametrize("seed", seeds(range(20), quick=0, usual=2))
 def test_one_more_device_never_hurts_a_measured_workload(seed: int) -> None:
     sizes = map(Random(seed).choice, ([50, 1000, 8000], [50, 500], [1, 2, 4, 8]))
     check_growth(*CASES[-1 - seed], WorkloadSummary(*sizes))

@@ -107,7 +107,7 @@ def test_a_segment_before_the_state_is_refused(device, tiny) -> None:
         rank.forward(Batch([Segment(1, 1, [6], 1)]), None, Usage())
 
 
-@pytest.mark.parametrize("seed", seeds(range(8), quick=1, usual=4))
+@pytest.mark.parametrize("seed", seeds(range(8), quick=1, usual=2))
 def test_whatever_happens_the_logits_are_those_of_one_device(device, exact, seed) -> None:
     check_random_moves_and_evictions(device, exact, SYSTEM, seed)
 

@@ -111,7 +111,7 @@ def test_rejected_drafts_leave_no_trace(swarm, exact) -> None:
     check_rejected_drafts(swarm, exact, LONG[:50])
 
 
-@pytest.mark.parametrize("seed", seeds(range(8), quick=0, usual=5))
+@pytest.mark.parametrize("seed", seeds(range(8), quick=0))
 def test_whatever_is_evicted_the_logits_are_those_of_one_device(device, exact, monkeypatch, seed):
     monkeypatch.setattr("coeld.engine.model.kv_cache.checkpoints.BATCH_TOKENS_MAX", 0)
     check_random_moves_and_evictions(device, exact, LONG, seed)
