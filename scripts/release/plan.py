@@ -15,6 +15,7 @@ OWN_STEPS = (
     *("api", "broker", "clients", "promises", "fuzz"),
     *("faults", "netlab", "installed", "native", "sim"),
 )
+DEPLOY_TESTS = "tests/installed/test_deploy.py", "tests/installed/test_deploy_upgrade.py"
 MANUAL = "README.md", "docs", ":!docs/benchmarks.md"
 """Tests run the commands and programs that these pages show."""
 FAULTS = "benchmarks/*.py", "tests/golden/text.txt"
@@ -62,9 +63,9 @@ def workers(count: int) -> str:
 
 
 INSTALL = Step("install", "scripts/test --all --parity --install", 60, is_setup=True, disk_gb=15)
-PACKAGE = script("package", f"{YIELDING}scripts/package", 40, packages=ARM)
+PACKAGE = script("package", "scripts/package", 40, packages=ARM)
 IMAGE = Step("image", "scripts/image", 40, packages=CONTAINERS, root=True)
-SOAK = script("soak", "scripts/soak", 80, inputs=FAULTS, root=True)
+SOAK = script("soak", "scripts/soak" + sized(" --minutes 45", ""), 80, inputs=FAULTS, root=True)
 COMPUTE = suite("compute", "tests/native tests/sim", 90, prefix=YIELDING, packages=KERNEL_TOOLS)
 TESTS = suite(
     "tests",
@@ -76,11 +77,18 @@ TESTS = suite(
 API = suite("api", "tests/api tests/broker tests/promises tests/fuzz tests/clients", 60)
 SWARMS = suite("swarms", f"{workers(2)} tests/faults", 120)
 NETLAB = suite("netlab", "tests/netlab", 90)
+MACHINES = "systemd-container pipx"
+DEPLOY = suite("deploy", " ".join(DEPLOY_TESTS), 120, "package", packages=MACHINES)
 INSTALLED = suite(
-    "installed", "tests/installed", 120, "package", "image", packages="systemd-container pipx"
+    "installed",
+    " ".join(["tests/installed", *(f"--ignore={file}" for file in DEPLOY_TESTS)]),
+    120,
+    "package",
+    "image",
+    packages=MACHINES,
 )
 PARITY = script(
-    "parity", f"{YIELDING}scripts/goldens --check", 60, inputs=("tests/golden", ":!*.py")
+    "parity", f"{ONE_THREAD}scripts/goldens --check", 60, inputs=("tests/golden", ":!*.py")
 )
 ARM_BOARD = script(
     "arm",
@@ -110,12 +118,13 @@ REHEARSAL = script(
 
 PHASES = [
     [[INSTALL], [IMAGE]],
+    [[PACKAGE], [OFFLINE, ONNXRUNTIME]],
+    [[SOAK], [API, TESTS], [SWARMS], [NETLAB, PARITY], [DEPLOY], [INSTALLED]],
+    [[TIMING, FAULT_TABLE, HOMES], [ARM_BOARD], [COMPUTE]],
     [[IDLE, REHEARSAL]],
-    [[TIMING, FAULT_TABLE, HOMES], [PACKAGE, ARM_BOARD], [COMPUTE, PARITY]],
-    [[SOAK], [API, SWARMS], [NETLAB, ONNXRUNTIME, OFFLINE], [INSTALLED], [TESTS]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
-Only yielding steps run beside those that measure silence. API comes first in its lane, because one
-of its tests needs 12 GB of free memory.
+Only yielding steps run beside those that measure silence, and none beside the rehearsal, whose
+daemons read the host's load. API comes first in its lane: one test needs 12 GB of free memory.
 """
