@@ -41,6 +41,8 @@ SAMPLES = 3
 """The least counts: the connection that has just read the status may still be open."""
 MOVES = {1: "leave", 4: "remove", 7: "leave"}
 """These take the place of faults in the rounds whose seeds end with such a digit."""
+WARMING_REMOVALS = 3
+"""An engine grows by about 1 MB over the first removals of a member, and then levels off."""
 FLAT = 1.02
 LONG_RESTS = 3 / 8, 1.0
 """At these fractions of the run, one in each quarter that is compared, kept connections expire."""
@@ -173,6 +175,9 @@ def run(folder: Path, arguments: argparse.Namespace) -> bool:
         chaos = Chaos(devices)
         for device in devices:
             warm_up(device)
+        for inviter in devices[:WARMING_REMOVALS]:
+            with chaos.round():
+                go_and_come(devices, inviter, is_removed=True)
         long_rests_s = [time.monotonic() + 60 * arguments.minutes * part for part in LONG_RESTS]
         rounds = 0
         while long_rests_s:
