@@ -110,13 +110,13 @@ def test_every_member_warns_while_a_conversation_is_beyond_its_copies(
             device.set(**settings)
         coordinator, entry = roles(devices)
         context = entry.status()["engine"]["context_tokens"]
-        prompt = [5] * (context * 6 // 10)
-        rest = context - len(prompt)
+        prompt = [5] * (context - (rest := 500))  # the prompt alone outgrows its copies
         answer = driver.stream(entry.socket, prompt, rest, 300, model="tiny", ignore_eos=True)
         warning = f"A conversation on {coordinator.name} has outgrown its copies"
         assert warning not in said(entry)
         with closing(answer):
             next(answer)
+            coordinator.fault("slow")
             until(lambda: warning in (text := said(entry)) and cause in text)
             assert "of the latest conversation's" in said(coordinator)
         until(lambda: warning not in said(entry))
