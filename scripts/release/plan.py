@@ -75,7 +75,7 @@ TESTS = suite(
     packages="qemu-user",
 )
 API = suite("api", "tests/api tests/broker tests/promises tests/fuzz tests/clients", 60)
-SWARMS = suite("swarms", f"{workers(2)} tests/faults", 120)
+SWARMS = suite("swarms", "tests/faults", 120)
 NETLAB = suite("netlab", "tests/netlab", 90)
 MACHINES = "systemd-container pipx"
 DEPLOY = suite("deploy", " ".join(DEPLOY_TESTS), 120, "package", packages=MACHINES)
