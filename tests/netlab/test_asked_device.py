@@ -84,6 +84,7 @@ def swarm(tmp_path_factory: pytest.TempPathFactory, granite_store: Store) -> Ite
     folder = tmp_path_factory.mktemp("asked")
     devices = [HomeDevice(number, folder / f"d{number}", model=GRANITE) for number in (1, 2, 3)]
     with Lab([*(one.name for one in devices), "laptop"]) as lab:
+        lab.prioritize()  # the daemons have default deadlines, and share the host with a browser
         yield Swarm(lab, devices)
 
 
