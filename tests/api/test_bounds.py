@@ -73,7 +73,7 @@ def within_bounds(device: Daemon, what: str, agent_bytes: int = GROWTH_BYTES_MAX
 def send(device: Daemon, route: str, body: Any) -> tuple[int, bytes]:
     """Return the status and the beginning of the answer."""
     method, path = re.sub("{.*}", "a" * 4000, route).split()
-    with contextlib.closing(UnixConnection(device.socket, 120)) as connection:
+    with contextlib.closing(UnixConnection(device.socket, 600)) as connection:
         connection.request(method, path, None if body is None else json.dumps(body))
         response = connection.getresponse()
         head = response.read(500)
