@@ -29,7 +29,7 @@ def python() -> Path:
         print(f"Compiling {PACKAGE} for this processor. It needs g++.", file=sys.stderr)
         subprocess.run([sys.executable, "-m", "venv", ENVIRONMENT], check=True)
         OPTIONS.write_text("set(LLAMA_BUILD_COMMON OFF)\n")
-        install = path, "-m", "pip", "install", "--quiet", "--no-cache-dir", PACKAGE
+        install = path, "-I", "-m", "pip", "install", "--quiet", "--no-cache-dir", PACKAGE
         subprocess.run(install, env=os.environ | {"CMAKE_ARGS": CMAKE_ARGS}, check=True)
     return path
 
