@@ -119,7 +119,7 @@ REHEARSAL = script(
 PHASES = [
     [[INSTALL], [IMAGE]],
     [[PACKAGE], [OFFLINE, ONNXRUNTIME]],
-    [[SOAK], [API, TESTS], [SWARMS], [NETLAB, PARITY], [DEPLOY], [INSTALLED]],
+    [[SOAK, TESTS], [NETLAB, DEPLOY], [SWARMS, PARITY], [API, INSTALLED]],
     [[TIMING, FAULT_TABLE, HOMES], [ARM_BOARD], [COMPUTE]],
     [[IDLE, REHEARSAL]],
 ]
@@ -127,4 +127,5 @@ PHASES = [
 
 Only yielding steps run beside those that measure silence, and none beside the rehearsal, whose
 daemons read the host's load. API comes first in its lane: one test needs 12 GB of free memory.
+The labs of SOAK and NETLAB have priority and take one core, which leaves room for two more lanes.
 """
