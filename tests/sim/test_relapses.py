@@ -9,7 +9,6 @@ from coeld.swarm.deployment.triggers import GRACE_S, Trigger, triggers
 from coeld.wire.copying import updated
 from coeld.wire.health import RelapseCause, RelapseRecord
 from lab.simulation.serving import run
-from lab.sizes import sized
 
 SLOW = pytest.mark.slow
 
@@ -77,7 +76,7 @@ def test_a_restarted_device_is_tested_at_once(is_repaired: bool) -> None:
     run(scene, count=4)
 
 
-@pytest.mark.parametrize("for_s", [100, pytest.param(sized(1500, 3600), marks=SLOW)])
+@pytest.mark.parametrize("for_s", [100, pytest.param(3600, marks=SLOW)])
 @pytest.mark.parametrize(("fault", "most"), [("dies", 1), ("dies_in_answers", 7)])
 def test_an_engine_that_keeps_dying_interrupts_few_answers(fault, most, for_s) -> None:
     async def scene(swarm) -> None:
