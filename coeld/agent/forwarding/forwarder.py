@@ -68,8 +68,8 @@ GOSSIP_S: Final = 0.5
 """The news of an engine's death has normally arrived long before this time."""
 POLL_S: Final = 0.02
 REQUEUE_S: Final = 0.5
-"""After a failure, a request that was only waiting lets the running answers resume first. After a
-restart every prompt does: if it is fatal, they are then not suspected of its next death too."""
+"""Running answers get this head start over queued requests after a failure, and over all prompts
+after a restart. If a prompt kills the engine again, it is then usually the only suspect."""
 
 log = logging.getLogger(__name__)
 
