@@ -265,6 +265,7 @@ def share(exchange: int = GROUP, count: int = 64, value: float = 0.0) -> bytes:
         pytest.param(share(GROUP - 1), FrameError, id="of an earlier exchange or another group"),
         pytest.param(share(count=65), FrameError, id="of another shape"),
         pytest.param(share(value=float("nan")), Overflowed, id="NaN"),
+        pytest.param(share(count=32, value=float("nan")), PeerSlow, id="late after NaN"),
         pytest.param(share()[:40], PeerSlow, id="late"),
         pytest.param(REJECTION, PeerRefused, id="rejected"),
         pytest.param(b"", Interrupted, id="left"),

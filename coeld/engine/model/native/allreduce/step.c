@@ -108,10 +108,11 @@ static void send_to_peers(Group *group)
 typedef struct {
     Reader *read;
     void *data;
+    const Member *overflowed; /* the first peer that has sent NaN or infinity */
 } Sink;
 
 /* Use the piece that a device's buffer begins with; 0: not yet. */
-static int use_piece(Group *group, Member *other, Sink sink)
+static int use_piece(Group *group, Member *other, Sink *sink)
 {
     Tag tag;
     if (other->have < (int64_t)sizeof tag)
@@ -126,9 +127,11 @@ static int use_piece(Group *group, Member *other, Sink sink)
         return 0;
     const int64_t rank = other - group->members, bytes = (int64_t)tag.bytes - (group->seal ? SEAL_BYTES : 0);
     const int is_intact = group->seal == NULL || seal_decrypt(group->seal, rank, other->buffer, sizeof tag, size);
-    const int read = is_intact ? sink.read(sink.data, rank, tag.first, tag.count, other->buffer + sizeof tag, bytes) : 0;
-    if (read <= 0)
-        fail(group, other, read < 0 ? OVERFLOWED : WRONG);
+    const int read = is_intact ? sink->read(sink->data, rank, tag.first, tag.count, other->buffer + sizeof tag, bytes) : 0;
+    if (read == 0)
+        fail(group, other, WRONG);
+    if (read < 0 && sink->overflowed == NULL)
+        sink->overflowed = other;
     other->taken += tag.count, other->busy_us = tag.busy_us, group->values += tag.count;
     memmove(other->buffer, other->buffer + size, (size_t)(other->have -= size));
     return 1;
@@ -136,7 +139,7 @@ static int use_piece(Group *group, Member *other, Sink sink)
 
 /* Take what has come; whether more is to. What belongs to the next exchange stays in the buffer. The socket is read
  * only if poll has found it `readable`: a read that fails costs nearly as much as one that succeeds. */
-static int take_in(Group *group, Member *other, Sink sink, int readable)
+static int take_in(Group *group, Member *other, Sink *sink, int readable)
 {
     while (other->wire >= 0 && other->taken < other->due && !group->fault) {
         if (use_piece(group, other, sink))
@@ -171,7 +174,7 @@ static void trade(Exchange *exchange)
         struct pollfd *polled = &exchange->polled[i];
         if (polled->revents) {
             const int out = record_sent(group, other, send_rest(group, other));
-            const int in = take_in(group, other, exchange->sink, polled->fd >= 0);
+            const int in = take_in(group, other, &exchange->sink, polled->fd >= 0);
             const short wanted = (short)(out * POLLOUT | in * POLLIN);
             *polled = (struct pollfd){wanted ? wire_socket(other->wire) : -1, wanted, 0};
         }
@@ -236,6 +239,10 @@ static void exchange(Group *group, Sink sink)
         if (failed >= 0)
             fail(group, &group->members[failed], LATE);
     }
+    /* Only after the whole exchange: if this rank left earlier, a slower peer would fail to send, and never check this
+     * rank's sums for NaN. */
+    if (state.sink.overflowed != NULL)
+        fail(group, state.sink.overflowed, OVERFLOWED);
     for (int64_t i = 0; i < group->count; i++)
         group->members[i].sent = group->members[i].until = 0;
     group->members[group->me].have = 0;
