@@ -119,9 +119,9 @@ REHEARSAL = script(
 PHASES = [
     [[INSTALL], [IMAGE]],
     [[PACKAGE], [OFFLINE, ONNXRUNTIME]],
-    [[SOAK, TESTS], [NETLAB, DEPLOY], [SWARMS, PARITY], [API, INSTALLED]],
-    [[TIMING, FAULT_TABLE, HOMES], [ARM_BOARD], [COMPUTE]],
     [[IDLE, REHEARSAL]],
+    [[SOAK], [NETLAB, DEPLOY, PARITY], [SWARMS, TESTS], [API, INSTALLED]],
+    [[TIMING, FAULT_TABLE, HOMES], [ARM_BOARD], [COMPUTE]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
