@@ -67,7 +67,8 @@ def run(lab: Lab, name: str, code: str, setup: str = "") -> tuple[float, float]:
     real_s, before_s = time.monotonic(), lab.clock.now()
     began_s, ended_s = map(float, process.communicate("\n")[0].split())
     assert before_s - 0.03 < began_s < ended_s < lab.clock.now() + 0.001  # it is the lab's clock
-    return ended_s - began_s, time.monotonic() - real_s
+    lag_s = max(0, before_s - began_s)  # a preempted thread catches up by sleeping less
+    return ended_s - began_s, time.monotonic() - real_s + K * lag_s
 
 
 @pytest.mark.parametrize("code", [*WAITS.values(), "burn(0.1)"], ids=[*WAITS, "compute"])
