@@ -38,6 +38,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.engine.model.batch import PRIVATE
+from coeld.engine.model.kv_cache.copies import state_pages
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.model.kv_cache.page import BlockTable, Copy, Page, Prefix
 from coeld.engine.model.kv_cache.page_format import OS_PAGE, ShardSet, Share
@@ -96,6 +97,13 @@ def cache_for(manifest: Manifest, clock: Clock = time.monotonic) -> KVCache:
     if any(cache.window for cache in manifest.caches):
         return WindowCache(manifest, clock)
     return CheckpointCache(manifest, clock) if manifest.state_bytes else KVCache(manifest, clock)
+
+
+def prompt_end(table: BlockTable) -> range:
+    """Return the pages with a prompt's last checkpoints. A request resumes there if it repeats the
+    prompt, or rewrites the answer."""
+    pages = max(PROMPT_PAGES, state_pages(table.share.format)) + 1
+    return range(table.prompt_pages - pages, table.prompt_pages)
 
 
 class CheckpointCache(KVCache):

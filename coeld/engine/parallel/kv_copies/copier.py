@@ -22,6 +22,7 @@ from functools import reduce
 from operator import or_
 from typing import Final, NamedTuple
 
+from coeld.engine.model.kv_cache.checkpoints import prompt_end
 from coeld.engine.model.kv_cache.copies import resumable_pages
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.engine.model.kv_cache.page import BlockTable, Prefix
@@ -56,6 +57,8 @@ class Backlog(NamedTuple):
     ended: bool = False
     fallback: NodeId | None = None
     """See Opening.fallback."""
+    prompt_end: range = range(0)
+    """The copies of these pages' checkpoints stay even if this device has evicted its own."""
 
 
 class Coverage(NamedTuple):
@@ -176,8 +179,9 @@ class Copier:
         shards = table.share.all_shards
         with self._lock:
             if self._targets:
-                backlog = Backlog(table.sealed[-1], shards, ended, table.fallback)
-                self._running[table.number, shards] = backlog
+                self._running[table.number, shards] = Backlog(
+                    table.sealed[-1], shards, ended, table.fallback, prompt_end(table)
+                )
                 self._wake()
 
     def _start_over(self) -> None:
@@ -259,7 +263,8 @@ class Copier:
         states = backlog.computed & self._assigned & backlog.last.format.state_shards
         obsolete = {}
         for prefix, held in zip(path, remote.held, strict=True):
-            if shards := held if backlog.ended and prefix.private else held & states & ~prefix.held:
+            replaced = 0 if prefix.index in backlog.prompt_end else states & ~prefix.held
+            if shards := held if backlog.ended and prefix.private else held & replaced:
                 obsolete[prefix.index] = shards
         try:
             if obsolete:

@@ -111,6 +111,18 @@ def test_a_cache_that_holds_one_checkpoint_keeps_the_copied_one_too(spilling, ex
     assert exact(request)
 
 
+def test_a_prompts_checkpoint_stays_on_the_standby_when_its_owner_evicts_it(pair, exact) -> None:
+    """Regenerating an answer needs it, and so does a template that removes the reasoning."""
+    asked, owner = pair
+    request = begin(asked, PROMPT, 170)
+    for tokens in 3, 40, 104, 170:
+        asked.until(request, tokens)
+        drain(owner, asked)
+    again = turn(asked, PROMPT)
+    assert again.stats.reused >= FULL
+    assert exact(again)
+
+
 def test_pages_from_the_disk_do_not_displace_the_checkpoint_from_memory(pair, exact) -> None:
     asked, owner = pair
     kv = asked.model.kv
