@@ -37,7 +37,7 @@ def pinned_swarm(store: Store, model: str, budget_mb: int, *cpus: str) -> Iterat
             device.prefix = "taskset", "-c", own
             cores = len(own.split(","))
             (device.state / "calibration.json").write_text(calibration(cores))
-            device.set(engine={"threads": cores, "speculation": "off"})
+            device.set(engine={"threads": cores, "speculation": "off"}, swarm={"spans": False})
             device.start()
         driver.drain(devices)
         if devices[1:] and not devices[0].wait()["node"]["routes"]["group"]:
