@@ -73,11 +73,13 @@ def play(arguments: argparse.Namespace, name: str) -> tuple[bool, list[Row]]:
                 print_cells(name, *row.cells())
                 if row.problems:
                     print(*row.findings, sep="\n", file=sys.stderr)
+            if failed := sum(bool(row.problems) for row in rows):
+                raise driver.Failed(f"{failed} of {len(rows)} rows")
     except driver.Failed as exc:
         print_cells(name, *[""] * (len(COLUMNS) - 2), f"FAILED: {exc}")
         return False, rows
     print(f"{name} took {time.monotonic() - began_s:.0f} s.", file=sys.stderr)
-    return not any(row.problems for row in rows), rows
+    return True, rows
 
 
 def print_medians(rows: list[Row]) -> None:
