@@ -2,10 +2,9 @@
 
 import json
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
-import numpy as np
 import psutil
 import pytest
 
@@ -14,15 +13,16 @@ from lab.daemons import driver
 from lab.daemons.household import HomeDevice, household, settle, unite
 from lab.network.lab import missing
 from tests.conftest import REAL_MODEL
-from tests.harness.releases import source_of
 
 pytestmark = [pytest.mark.model, pytest.mark.swarm, pytest.mark.slow]
 if reason := missing():
     pytestmark.append(pytest.mark.skip(reason=reason))
 
 WATCHED_S = 30.0
-REFERENCE, LOAD_MAX = "6859a38e", 1.3
-"""An idle device may use this multiple of the CPU time of release 0.4.0, which runs beside it."""
+SENT_PER_S_MAX = 2000
+LOAD_MAX = 1.7
+"""Limits a device's CPU time, as a multiple of `reference_load` in the same seconds. That is
+1.25 % of a core of an EPYC (Zen 3)."""
 
 
 @pytest.fixture(autouse=True)
@@ -57,53 +57,43 @@ def test_over_wifi_an_empty_device_serves_soon_after_joining(
     assert first_s < 10 * start_s
 
 
-class Usage(NamedTuple):
-    cpu_s: float
-    sent_bytes: float
-    written_bytes: float
+def used(device: HomeDevice) -> Iterator[float]:
+    """So far: seconds of a core by agent and by engine, bytes sent, bytes written."""
+    processes = [psutil.Process(pid) for part in ("agent", "engine") for pid in device.pids()[part]]
+    for process in processes:
+        threads = Path(f"/proc/{process.pid}/task").glob("*/schedstat")
+        yield sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
+    adapter = Path(f"/proc/{processes[0].pid}/net/dev").read_text().partition("eth0:")[2]
+    yield int(adapter.split()[8])
+    yield sum(process.io_counters().write_bytes for process in processes)
 
 
-def used(device: HomeDevice) -> Usage:
-    pids = [pid for part in ("agent", "engine") for pid in device.pids()[part]]
-    threads = [file for pid in pids for file in Path(f"/proc/{pid}/task").glob("*/schedstat")]
-    adapter = Path(f"/proc/{pids[0]}/net/dev").read_text().partition("eth0:")[2]
-    return Usage(
-        sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9,
-        int(adapter.split()[8]),
-        sum(psutil.Process(pid).io_counters().write_bytes for pid in pids),
-    )
+def reference_load() -> float:
+    """Do fixed Python work ten times a second for WATCHED_S, and return its share of a core."""
+    began_s = time.thread_time()
+    for _ in range(int(10 * WATCHED_S)):
+        time.sleep(0.1)
+        sorted({str(number): number for number in range(2000)})
+    return (time.thread_time() - began_s) / WATCHED_S
 
 
-def rates(devices: list[HomeDevice]) -> list[Usage]:
-    """Return what each device uses per second."""
-    before = [*map(used, devices)]
-    time.sleep(WATCHED_S)
-    per_s = np.subtract([*map(used, devices)], before) / WATCHED_S
-    return [Usage(*row) for row in per_s.tolist()]
-
-
-class ReferenceDevice(HomeDevice):
-    def spawn(self, argv, **popen):
-        source = source_of(REFERENCE)
-        return super().spawn(["env", f"PYTHONPATH={source}", *argv], **popen | {"cwd": source})
+def is_quiet(device: HomeDevice) -> bool:
+    before = [*used(device)]
+    reference = reference_load()
+    rates = ((now - then) / WATCHED_S for now, then in zip(used(device), before, strict=True))
+    agent, engine, sent, written = rates
+    print(f"agent {agent:.2%}, engine {engine:.2%}, {sent:.0f} B/s, {60 * written:.0f} B/min")
+    load = (agent + engine) / reference
+    print(f"{load:.2f} times the reference load of {reference:.2%}")
+    return load <= LOAD_MAX and sent <= SENT_PER_S_MAX and 60 * written <= 8000
 
 
 @pytest.mark.timing
+@pytest.mark.idle
 def test_a_device_that_nobody_asks_comes_to_rest(tmp_path: Path) -> None:
-    budgets_mb = [driver.budget_mb(3)] * 3
-    with (
-        household(tmp_path / "old", budgets_mb, kind=ReferenceDevice) as references,
-        household(tmp_path, budgets_mb) as devices,
-    ):
-        unite(references)
+    with household(tmp_path, [driver.budget_mb(3)] * 3) as devices:
         unite(devices)
-        assert REFERENCE in references[0].log
-        periods = [rates(references + devices) for _ in range(4)]  # the first include calibration
-    reference = min(each.cpu_s for period in periods for each in period[:3])
-    samples = [each for period in periods for each in period[3:]]
-    print(f"{min(samples).cpu_s:.2%} of a core, against {reference:.2%}", *samples, sep="\n")
-    limits = Usage(LOAD_MAX * reference, sent_bytes=2000, written_bytes=8000 / 60)
-    assert any(np.less_equal(each, limits).all() for each in samples)
+        assert any(map(is_quiet, 2 * devices))  # by turns: at first links and kernels are measured
 
 
 def test_a_paused_device_leaves_its_experts_to_others_and_still_answers(tmp_path: Path) -> None:
