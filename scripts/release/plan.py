@@ -120,8 +120,8 @@ PHASES = [
     [[INSTALL], [IMAGE]],
     [[PACKAGE], [OFFLINE, ONNXRUNTIME]],
     [[IDLE, REHEARSAL]],
-    [[SOAK], [NETLAB, DEPLOY, PARITY], [SWARMS, TESTS], [API, INSTALLED]],
     [[TIMING, FAULT_TABLE, HOMES], [ARM_BOARD], [COMPUTE]],
+    [[SOAK], [NETLAB, DEPLOY, PARITY], [SWARMS, TESTS], [API, INSTALLED]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
