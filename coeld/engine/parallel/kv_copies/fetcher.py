@@ -10,7 +10,7 @@ fetch's thread is stuck.
 import contextlib
 import logging
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from queue import Empty, SimpleQueue
 from typing import Final, Protocol
 
@@ -145,7 +145,7 @@ class PageFetch:
         self._listed = SimpleQueue[RemoteCopies | None]()
         self._lock = threading.Lock()
         """Guards the restorer and the fields below. It is never held during I/O."""
-        self._connections: list[Peer] = []
+        self._remotes: list[RemoteCopies] = []
         self._reading: PageSource | None = None
         self._ended = False
         self._started_s = self._kv.clock()
@@ -169,8 +169,8 @@ class PageFetch:
                     self._fetcher.leave_out(node)
             self._ended = True
             self._restorer.close()
-            for peer in self._connections:
-                peer.hang_up()
+            for remote in self._remotes:
+                remote.peer.hang_up()
         self._listed.put(None)
 
     def _patience_s(self, found_pages: int) -> float:
@@ -197,8 +197,8 @@ class PageFetch:
         finally:
             with self._lock:
                 self._ended, self._reading = True, None
-                while self._connections:
-                    self._fetcher.peers.release(self._connections.pop())
+                while self._remotes:
+                    self._fetcher.peers.release(self._remotes.pop().peer)
 
     def _ask(self, node: NodeId) -> None:
         remote = self._fetcher.ask(node, self._path, self._listing_due_s(self._cached_pages))
@@ -206,7 +206,7 @@ class PageFetch:
             if remote and self._ended:
                 self._fetcher.peers.release(remote.peer)
             elif remote:
-                self._connections.append(remote.peer)
+                self._remotes.append(remote)
             self._listed.put(remote)
 
     def _find_sources(self, nodes: Sequence[NodeId]) -> list[PageSource]:
@@ -271,7 +271,7 @@ class PageFetch:
             with self._lock:
                 self._check_running()
                 lacking, stall_s = restorer.lacking(prefix, pages), self._stall_s(prefix.index)
-            for source in sources:
+            for source in self._with_late_listings(sources):
                 for some in fmt.split(lacking & source.held[prefix.index], PIECE_BYTES):
                     left_s -= fmt.packed_bytes(some) * byte_s
                     self._due_s = min(end_s - max(0.0, left_s), self._kv.clock() + stall_s)
@@ -280,6 +280,13 @@ class PageFetch:
                     lacking &= ~some
             if lacking:
                 return
+
+    def _with_late_listings(self, sources: Sequence[PageSource]) -> Iterator[PageSource]:
+        """Add the devices that have answered since, because a source may evict what it listed."""
+        yield from sources
+        with self._lock:
+            late = [r for r in self._remotes if r not in sources and r.epoch == self._epoch]
+        yield from late
 
     def _take(self, source: PageSource, prefix: Prefix, shards: ShardSet) -> bool:
         """Move one piece into its page. Return False if the source does not deliver it."""

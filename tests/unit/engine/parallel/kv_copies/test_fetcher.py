@@ -108,6 +108,26 @@ def test_pages_are_awaited_only_while_they_come_faster_than_they_are_computed(
     assert exact(request)
 
 
+def test_pages_evicted_during_a_fetch_come_from_a_device_that_answered_later(
+    device, exact, no_copies, thaw
+) -> None:
+    first, later, asked = devices = [device(node) for node in (A, B, C)]
+    for holder in first, later:
+        turn(holder, PROMPT)
+
+    def evict() -> None:
+        first.model.kv.trim(first.model.kv.limit_bytes)
+        thaw.set()
+        until(lambda: not any(each.name == "fetch.list" for each in threading.enumerate()))
+
+    intercept(later, frames.ListCopies, thaw.wait)
+    intercept(first, frames.FetchCopy, evict)
+    routed(devices)
+    request = turn(asked, PROMPT)
+    assert request.stats.reused == FULL
+    assert exact(request)
+
+
 def test_a_request_that_is_cancelled_during_its_fetch_leaves_nothing(
     device, no_copies, thaw
 ) -> None:
