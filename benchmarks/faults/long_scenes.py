@@ -103,16 +103,17 @@ def spilled(bench: Bench) -> float:
 
 def kills(bench: Bench, roles: Sequence[Role], note: str, tokens: int) -> Iterator[Row]:
     """`tokens` may be computed again."""
+    size_mb = spilled(bench)
     for role in roles:
-        size_mb = spilled(bench)
         for device in bench.devices:
             device.take_lines("prefilled")
         fault = f"{note}, {size_mb:.0f} MB spilled"
         row = bench.disaster(
             role, "kill", fault, at_piece=KILL_AT_PIECE, tokens=tokens, disk_mb=ANY
         )
-        turns = [int(line) for device in bench.devices for line in device.take_lines("prefilled")]
         row.expect(size_mb, "all copies were in memory")
+        size_mb = spilled(bench)  # the first turn in which the victim computes again
+        turns = [int(line) for device in bench.devices for line in device.take_lines("prefilled")]
         row.expect(max(turns) <= tokens, f"a later turn prefilled {max(turns)} tokens")
         yield row
 

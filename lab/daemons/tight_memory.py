@@ -4,8 +4,8 @@ A model of a few layers has a KV cache of some megabytes, less than a process's 
 control group cannot set the size exactly, and the engine's reading of the memory is replaced: while
 its folder has the file `memory`, experts and KV cache have so many bytes together.
 
-The engine also appends to `prefilled` how many tokens it has to compute of each new request, and to
-`fetched` the seconds of each fetch that found pages.
+The engine also appends to `prefilled` how many tokens it has to compute of each new request of a
+client, and to `fetched` the seconds of each fetch that found pages.
 """
 
 import time
@@ -89,7 +89,7 @@ def install(name: str) -> None:
         share_memory(kv, experts, manifest, mapped_bytes, *rest)
 
     def count(request: Request, sequence: int, cached: list[int], route: object) -> None:
-        if not request.generated:
+        if not (request.generated or request.optional):
             record("prefilled", len(request.tokens) - min(cached))
         open_request(request, sequence, cached, route)
 
