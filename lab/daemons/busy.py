@@ -6,8 +6,12 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from coeld.wire.ipc.kernels import Kernels
 from lab.daemons import driver
 from lab.daemons.agents import running
+
+PRESET_MB_PER_S_MAX = 15_000
+"""A core of twice this speed is predicted to be faster alone, since loopback counts as a cable."""
 
 
 class PinnedDevice(driver.Device):
@@ -18,6 +22,8 @@ class PinnedDevice(driver.Device):
         stored["depends_on"]["cores"] = 1
         stored["value"]["cut_us"] = cut_us
         path.write_text(json.dumps(stored))
+        mb_per_s, _ = Kernels.from_json(stored["value"]).speeds(routed=True)
+        self.seem_slower(max(1, mb_per_s / PRESET_MB_PER_S_MAX))
 
     def pinned(self, *command: str | Path) -> list[str | Path]:
         return ["taskset", "-c", str(sorted(os.sched_getaffinity(0))[self.number - 1]), *command]
