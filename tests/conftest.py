@@ -95,7 +95,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     Daemon.default_swarm = "test" if item.nodeid.startswith(SERIAL) else SWARM
     markers = {marker.name for marker in item.iter_markers()}
     in_lab, is_timed = item.nodeid.startswith(UNGUARDED), "timing" in markers
-    Daemon.is_steady = not ("measured" in markers or (in_lab and is_timed))
+    Daemon.is_steady = "measured" not in markers
     Daemon.has_long_deadlines = not (in_lab or is_timed)
     for name, value in WITHOUT_DAEMONS_ENVIRONMENT.items():
         if item.nodeid.startswith(WITH_DAEMONS):

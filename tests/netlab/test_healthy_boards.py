@@ -60,6 +60,7 @@ def boards(
     attention of its standby lots, and for an expert pool."""
     board, command = PiSensors(folder / "board", CELSIUS), LabDevice.command
     monkeypatch.setenv("PYTHONPATH", str(driver.ROOT))
+    monkeypatch.setenv("LAB_REAL_SENSORS", "1")
     monkeypatch.setattr(
         LabDevice,
         "command",

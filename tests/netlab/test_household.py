@@ -90,6 +90,7 @@ def is_quiet(device: HomeDevice) -> bool:
 
 @pytest.mark.timing
 @pytest.mark.idle
+@pytest.mark.measured
 def test_a_device_that_nobody_asks_comes_to_rest(tmp_path: Path) -> None:
     with household(tmp_path, [driver.budget_mb(3)] * 3) as devices:
         unite(devices)

@@ -55,11 +55,9 @@ def links(module) -> None:
     patch(module, bandwidth=lambda *arguments: measure(*arguments) and LINK_BYTES_PER_S)
 
 
-PATCHES = {
-    "coeld.engine.serving.bench.calibrate": calibration,
-    "coeld.host.sensors": sensors,
-    "coeld.host.memory": memory,
-}
+PATCHES = {"coeld.engine.serving.bench.calibrate": calibration, "coeld.host.memory": memory}
+if "LAB_REAL_SENSORS" not in os.environ:
+    PATCHES["coeld.host.sensors"] = sensors
 if "NETLAB_DEVICE" not in os.environ:  # a lab emulates these speeds
     PATCHES |= {"coeld.host.disk": disk, "coeld.agent.paths.probes": links}
 
