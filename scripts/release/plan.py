@@ -121,7 +121,7 @@ PHASES = [
     [[PACKAGE], [OFFLINE, ONNXRUNTIME]],
     [[IDLE, REHEARSAL]],
     [[TIMING, FAULT_TABLE, HOMES], [ARM_BOARD], [COMPUTE]],
-    [[SOAK], [NETLAB, DEPLOY, PARITY], [SWARMS, TESTS], [API, INSTALLED]],
+    [[SOAK, PARITY], [NETLAB, TESTS], [API, SWARMS], [DEPLOY, INSTALLED]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
