@@ -53,7 +53,7 @@ from coeld.engine.parallel.micro_batches import interleaved
 from coeld.engine.parallel.pass_inputs import PassInputs
 from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.waits import WaitTuner
-from coeld.errors import FrameError, Interrupted, PeerError, PeerRefused
+from coeld.errors import CacheFull, FrameError, Interrupted, PeerError, PeerRefused
 from coeld.ids import NodeId
 from coeld.sizing.lot_sets import LotSet, layer_set
 from coeld.store.tail import last_border
@@ -161,13 +161,26 @@ class Rank:
         return [self.tables[number].length for number, _keys in opening.sequences]
 
     def fetch(self, order: FetchOrder) -> set[int]:
-        pending = {n for n in order.sequences if n in self._fetches and self._fetches[n].pending}
+        pending = {*filter(self._poll_fetch, self._fetches.keys() & order.sequences)}
         for number in self._unfetched.keys() & order.sequences:
             keys = self._unfetched.pop(number)
             if fetch := self._local.fetcher.start(self.tables[number], keys, order):
                 self._fetches[number] = fetch
                 pending.add(number)
         return pending
+
+    def _poll_fetch(self, number: int) -> bool:
+        """Return whether it is pending. Raises CacheFull if its pages do not fit beside the other
+        sequences, because a preemption costs less than computing them."""
+        fetch = self._fetches[number]
+        is_pending = fetch.pending  # first, because the fetch may end at any time
+        if not fetch.lacked_memory:
+            return is_pending
+        if len(self.tables) > 1:
+            raise CacheFull("the KV cache has no room for the pages that it fetches")
+        if not fetch.is_retry:  # another sequence may have ended since
+            self._fetches[number] = fetch.retry()
+        return not fetch.is_retry
 
     def _end_fetch(self, number: int) -> None:
         self._unfetched.pop(number, None)

@@ -24,7 +24,7 @@ from coeld.engine.parallel.kv_copies.copy_session import RemoteCopies
 from coeld.engine.parallel.kv_copies.restore import Restorer
 from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.transport.peer import Peer
-from coeld.errors import Interrupted, PeerError, PeerSlow
+from coeld.errors import CacheFull, Interrupted, PeerError, PeerSlow
 from coeld.ids import NodeId
 from coeld.wire.health import DISK_STALL_S, WAIT_S_MAX
 
@@ -135,10 +135,14 @@ class PageFetch:
         keys: list[int],
         nodes: Sequence[NodeId],
         page_s: float,
+        is_retry: bool = False,
     ) -> None:
         """Computing one page takes `page_s`. Raises CacheFull."""
         self._fetcher, self._kv, self._opened, self._keys = fetcher, fetcher.kv, opened, keys
         self._cached_pages, self._page_s = opened.length // PAGE_TOKENS, page_s
+        self._nodes, self.is_retry = nodes, is_retry
+        self.lacked_memory = False
+        """It has ended because the KV cache was full."""
         self._epoch = self._kv.epoch
         self._restorer = Restorer(self._kv, opened, keys)
         self._path = self._restorer.path
@@ -150,12 +154,17 @@ class PageFetch:
         self._ended = False
         self._started_s = self._kv.clock()
         self._due_s = self._started_s + self._patience_s(self._cached_pages)
-        threading.Thread(target=self._run, args=(nodes,), name="fetch", daemon=True).start()
+        threading.Thread(target=self._run, name="fetch", daemon=True).start()
 
     @property
     def pending(self) -> bool:
         """Return whether it is still worth waiting for."""
         return not self._ended and self._kv.clock() < self._due_s
+
+    def retry(self) -> "PageFetch":
+        """Close it, and return a new fetch of the same pages. Raises CacheFull."""
+        self.close()
+        return PageFetch(self._fetcher, self._opened, self._keys, self._nodes, self._page_s, True)
 
     def close(self) -> None:
         """Stop and unpin, without waiting for the thread."""
@@ -190,10 +199,11 @@ class PageFetch:
         useful_pages = self._cached_pages if self._kv.has_state else found_pages
         return max(self._fetcher.peers.deadline_s, self._patience_s(useful_pages))
 
-    def _run(self, nodes: Sequence[NodeId]) -> None:
+    def _run(self) -> None:
         try:
-            with contextlib.suppress(PeerError):  # the rest is computed
-                self._fill(self._find_sources(nodes))
+            self._fill(self._find_sources(self._nodes))
+        except PeerError as error:  # the rest is computed
+            self.lacked_memory = isinstance(error, CacheFull)
         finally:
             with self._lock:
                 self._ended, self._reading = True, None

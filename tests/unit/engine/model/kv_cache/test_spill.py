@@ -123,6 +123,27 @@ def test_a_prompts_checkpoint_stays_on_the_standby_when_its_owner_evicts_it(pair
     assert exact(again)
 
 
+@pytest.mark.parametrize("ends_first", [False, True])
+@first_family
+def test_a_fetch_that_finds_no_memory_beside_another_answer_is_repeated(pair, exact, ends_first):
+    """With `ends_first`, that answer ends before the coordinator learns of the full cache."""
+    asked, owner = pair
+    kv, running = owner.model.kv, begin(asked, PROMPT, 180)
+    for tokens in 3, 40, 104, 170:
+        asked.until(running, tokens)
+        drain(owner, asked)
+    kv.trim()
+    kv.limit_bytes, kv.on_open = kv._counted_bytes(), lambda: None
+    again, earlier = begin(asked, PROMPT), {*threading.enumerate()}
+    asked.scheduler.turn()
+    until(lambda: "fetch" not in {thread.name for thread in {*threading.enumerate()} - earlier})
+    if ends_first:
+        running.cancelled.set()
+    asked.finish()
+    assert (again.stats.reused, asked.scheduler.preemptions) == (FULL, not ends_first)
+    assert exact(again)
+
+
 def test_pages_from_the_disk_do_not_displace_the_checkpoint_from_memory(pair, exact) -> None:
     asked, owner = pair
     kv = asked.model.kv
