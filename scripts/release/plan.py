@@ -92,7 +92,7 @@ PARITY = script(
 )
 ARM_BOARD = script(
     "arm",
-    f"{YIELDING}scripts/arm",
+    f"{ONE_THREAD}scripts/arm",
     120,
     "package",
     inputs=("docs/installing.md",),
@@ -120,12 +120,15 @@ PHASES = [
     [[INSTALL], [IMAGE]],
     [[PACKAGE], [OFFLINE, ONNXRUNTIME]],
     [[IDLE, REHEARSAL]],
-    [[TIMING, FAULT_TABLE, HOMES], [ARM_BOARD], [COMPUTE]],
-    [[SOAK, PARITY], [NETLAB, TESTS], [API, SWARMS], [DEPLOY, INSTALLED]],
+    [[TIMING, FAULT_TABLE, HOMES], [COMPUTE]],
+    [[ARM_BOARD], [PARITY, TESTS]],
+    [[SOAK], [NETLAB, DEPLOY], [SWARMS], [API, INSTALLED]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
-Only yielding steps run beside those that measure silence, and none beside the rehearsal, whose
-daemons read the host's load. API comes first in its lane: one test needs 12 GB of free memory.
-The labs of SOAK and NETLAB have priority and take one core, which leaves room for two more lanes.
+Only a yielding step runs beside those that measure silence, and none beside the rehearsal, whose
+daemons read the host's load. The virtual Pi needs a core: its clock runs on while it waits for one,
+and systemd's watchdog then kills the daemon. API comes first in its lane: one test needs 12 GB of
+free memory. The labs of SOAK and NETLAB have priority and take one core, which leaves room for two
+more lanes.
 """
