@@ -122,7 +122,7 @@ PHASES = [
     [[IDLE, REHEARSAL]],
     [[TIMING, FAULT_TABLE, HOMES], [COMPUTE]],
     [[ARM_BOARD], [PARITY, TESTS]],
-    [[SOAK], [NETLAB, DEPLOY], [SWARMS], [API, INSTALLED]],
+    [[API, SOAK], [NETLAB, DEPLOY], [SWARMS], [INSTALLED]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
