@@ -37,6 +37,8 @@ def test_what_was_installed_imports_a_model_and_answers(
     reported = os.environ | {"WHEEL": str(wheel()), "REPOSITORY": ROOT.as_uri()}
     reported |= dict.fromkeys(("PIPX_HOME", "PIPX_MAN_DIR", "UV_TOOL_DIR"), str(tmp_path / "tools"))
     reported |= dict.fromkeys(("PIPX_BIN_DIR", "UV_TOOL_BIN_DIR"), str(tmp_path / "bin"))
+    if way == "git":  # another Python has other compiler flags, and would build the kernels again
+        reported["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     subprocess.run(["sh", "-c", WAYS[way]], cwd=tmp_path, env=reported, check=True)
     coeld, store = tmp_path / "bin/coeld", tmp_path / "store"
     subprocess.run([coeld, "model", "add", tiny_gguf, "--store", store], check=True)
