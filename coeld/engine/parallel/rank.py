@@ -171,7 +171,7 @@ class Rank:
 
     def _poll_fetch(self, number: int) -> bool:
         """Return whether it is pending. Raises CacheFull if its pages do not fit beside the other
-        sequences, because a preemption costs less than computing them."""
+        sequences, so that the scheduler preempts a request: computed pages would not fit either."""
         fetch = self._fetches[number]
         is_pending = fetch.pending  # first, because the fetch may end at any time
         if not fetch.lacked_memory:

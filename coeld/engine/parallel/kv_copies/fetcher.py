@@ -202,7 +202,7 @@ class PageFetch:
     def _run(self) -> None:
         try:
             self._fill(self._find_sources(self._nodes))
-        except PeerError as error:  # the rest is computed
+        except PeerError as error:  # the rest is computed, unless the rank retries
             self.lacked_memory = isinstance(error, CacheFull)
         finally:
             with self._lock:
