@@ -330,7 +330,7 @@ class Node:
                 record = updated(me, read_only=read_only, damaged_file=path, disk_full=full)
                 self.perception.advertise(record)
             case CallFailed(node):
-                self.perception.membership.suspect(node, now)
+                self.perception.membership.suspect(node, now, "a forward pass with it failed")
             case ResourcesSampled(resources, is_importing):
                 budget_bytes = self.squeeze.budget(resources, now)
                 pace = self._checked_pace(self._pace.update(resources.pace, now, is_importing))

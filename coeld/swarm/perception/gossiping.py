@@ -162,7 +162,7 @@ class Perception:
         """Suspect a device whose link broke, but only if it is a neighbour."""
         member = self.membership.members.get(node)
         if member is not None and member.watched:
-            self.membership.suspect(node, now)
+            self.membership.suspect(node, now, "its MQTT connection broke")
 
     def advertise(self, record: DeviceRecord, urgent: bool = True) -> None:
         """Replace this device's own record. Unless it is urgent, it waits for a heartbeat."""
@@ -183,6 +183,8 @@ class Perception:
         for node in self.membership.verdicts:
             self._beats.relay(node, True, now)
         self.membership.verdicts.clear()
+        self._outbox[:0] = map(Report, self.membership.log_lines)
+        self.membership.log_lines.clear()
         lazy_s = self.membership.present_count / LAZY_PER_S
         changed = self.me is not self.published
         if self._urgent or (beat and changed and now - self._published_at >= lazy_s):

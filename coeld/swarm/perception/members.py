@@ -36,6 +36,8 @@ REKEY_S = 5.0
 RETURN_S = 10.0
 """Devices reconnect to a returning external broker within this time: the longest pause between two
 attempts, plus a connection (coeld.agent.bus.link)."""
+LOG_AGAIN_S = 60.0
+"""Suspicions of one device are logged at most once in this time."""
 
 
 @dataclass(slots=True)
@@ -65,6 +67,8 @@ class Member:
     wanted_at: float = float("-inf")
     contradicted_at: float = float("-inf")
     """An outdated entry about it was last corrected at this time."""
+    logged_at: float = float("-inf")
+    """A suspicion of it was last logged at this time."""
 
     @property
     def present(self) -> bool:
@@ -103,6 +107,8 @@ class FailureDetector:
         """It counts entries about unknown devices that did not fit into the table."""
         self.verdicts: list[NodeId] = []
         """This device has suspected these or declared them dead. The caller clears the list."""
+        self.log_lines: list[str] = []
+        """They say why this device began to suspect another. The caller clears the list."""
         self.due = float("inf")
         """`tick` has nothing to do before this time."""
         self.patience = 1
@@ -143,13 +149,16 @@ class FailureDetector:
         changed = self._set_status(member, entry.status, now, theirs[0] > ours[0])
         return self._accuse(member, entry.accuser) or changed
 
-    def suspect(self, node: NodeId, now: float) -> None:
+    def suspect(self, node: NodeId, now: float, cause: str = "it sends no heartbeats") -> None:
         """Suspect a device on local evidence: a broken link, a failed call or silence."""
         member = self.members.get(node)
         if member is not None and member.present and now >= self._excused_until:
             changed = self._set_status(member, SUSPECT, now)
             if self._accuse(member, self._me) or changed:
                 self.verdicts.append(node)
+            if changed and now - member.logged_at >= LOG_AGAIN_S:
+                member.logged_at = now
+                self.log_lines.append(f"{member.label} is suspected: {cause}")
 
     def watch(self, node: NodeId, watched: bool, now: float) -> None:
         """Start or stop timing a device's silence."""

@@ -110,6 +110,24 @@ def test_failed_calls_never_kill_a_device_while_it_beats(bench) -> None:
     assert not any("dead" in report.text for report in of(Report, bench.effects))
 
 
+@pytest.mark.parametrize(
+    ("events", "cause"),
+    [
+        ([CallFailed(PEER)], "a forward pass with it failed"),
+        ([NeighbourLost(PEER)], "its MQTT connection broke"),
+        ([], "it sends no heartbeats"),
+    ],
+)
+def test_a_suspicion_is_logged_with_its_cause_once_a_minute(bench, events, cause) -> None:
+    bench.meet(peer())
+    for beat in range(1, 21):
+        bench.beat(PEER, beat)
+        bench.feed(*events)
+        bench.pass_time(3.5)
+    lines = [report.text for report in of(Report, bench.effects) if "suspected" in report.text]
+    assert [line.partition(f"{PEER}) ")[2] for line in lines] == [f"is suspected: {cause}"] * 2
+
+
 def test_a_suspicion_of_oneself_is_refuted_by_an_early_heartbeat_at_a_bounded_rate(bench) -> None:
     bench.pass_time(5.2)
     bench.effects.clear()
