@@ -7,13 +7,16 @@ import shutil
 import signal
 import socket
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from functools import partial
+from operator import contains
 from pathlib import Path
 
 import pytest
 
 from coeld.errors import StartError
 from coeld.settings.network import Broker
+from coeld.swarm.events import MessageReceived
 from lab.daemons.agents import running, serving
 from lab.daemons.driver import free_ports
 from lab.daemons.mosquitto import Mosquitto
@@ -54,7 +57,7 @@ def states(status: dict) -> list[str]:
 
 
 @pytest.mark.slow
-def test_devices_on_both_sides_of_a_bridge_are_one_swarm_and_hear_everything_once(
+def test_devices_on_both_sides_of_a_bridge_are_one_swarm(
     tmp_path: Path, bridged: tuple[Mosquitto, Mosquitto]
 ) -> None:
     first, second = ([broker.url] for broker in bridged)
@@ -62,10 +65,30 @@ def test_devices_on_both_sides_of_a_bridge_are_one_swarm_and_hear_everything_onc
     with running(*devices):
         for device in devices:
             device.wait(lambda status: states(status) == ALL_ALIVE and serving(status))
-        before = devices[3].status()["bus"]["links"][0]["messages"]
-        for device in devices:
-            status = device.wait(lambda s: s["bus"]["links"][0]["messages"] > before + 40)
-            assert status["bus"]["repeated"] == 0
+
+
+async def send_both_ways(one: Station, two: Station, numbers: Sequence[int]) -> list[int]:
+    """Return how many messages each has then received from the other, and the repeats dropped."""
+    for sender, receiver in (one, two), (two, one):
+        for number in numbers:
+            await sender.bus.publish(sender.beat(number))
+        last = MessageReceived(sender.node, sender.beat(numbers[-1]))
+        await receiver.until(partial(contains, receiver.heard, last))
+    repeated = one.bus.status().repeated + two.bus.status().repeated
+    return [one.messages(two), two.messages(one), repeated]
+
+
+def test_a_message_crosses_a_bridge_once(bridged: tuple[Mosquitto, Mosquitto]) -> None:
+    async def scenario() -> None:
+        one, two = (Station(n, brokers=b.brokers, embedded=False) for n, b in enumerate(bridged, 1))
+        async with one.on_air(), two.on_air():
+            await linked(one, two)
+            await send_both_ways(one, two, [2])
+            before = await send_both_ways(one, two, [3])  # all identical hellos have now arrived
+            after = await send_both_ways(one, two, range(4, 104))
+            assert [new - old for new, old in zip(after, before, strict=True)] == [100, 100, 0]
+
+    asyncio.run(scenario())
 
 
 def test_a_device_at_both_bridged_brokers_drops_what_comes_twice(
