@@ -121,14 +121,14 @@ PHASES = [
     [[PACKAGE], [OFFLINE, ONNXRUNTIME]],
     [[IDLE, REHEARSAL]],
     [[TIMING, FAULT_TABLE, HOMES], [COMPUTE]],
-    [[ARM_BOARD], [PARITY, TESTS]],
-    [[API, SOAK], [NETLAB, DEPLOY], [SWARMS], [INSTALLED]],
+    [[ARM_BOARD, API], [PARITY, TESTS]],
+    [[SOAK], [NETLAB, DEPLOY], [SWARMS], [INSTALLED]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
 Only a yielding step runs beside those that measure silence, and none beside the rehearsal, whose
 daemons read the host's load. The virtual Pi needs a core: its clock runs on while it waits for one,
-and systemd's watchdog then kills the daemon. API comes first in its lane: one test needs 12 GB of
-free memory. The labs of SOAK and NETLAB have priority and take one core, which leaves room for two
-more lanes.
+and systemd's watchdog then kills the daemon. API runs before the last phase, because one test
+needs 12 GB of free memory. The labs of SOAK and NETLAB have priority and take one core, which
+leaves room for two more lanes.
 """
