@@ -7,6 +7,9 @@ group, and pipelines of groups.
 
 A layout may also name *replicas*: devices without a block that have room for the whole model, and
 answer the requests that they coordinate alone.
+
+The fields are frozen. An older release would encode a layout again without a new field, and so get
+another fingerprint. New information belongs in `ModelRecord`.
 """
 
 import hashlib

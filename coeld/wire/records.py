@@ -53,7 +53,7 @@ from coeld.wire.rollout import NO_VERSIONS, Versions
 from coeld.wire.workload import NO_REQUESTS, MeasuredDecode, PeriodTotals, Rates, WorkloadSummary
 
 VERSION: Final = 17
-"""It also rises with the engines' protocol: a device that cannot compute must not win experts."""
+"""Every release since 0.5.0 speaks this version, and devices that speak it work together."""
 
 MESSAGE_BYTES_MAX: Final = 256 * 1024
 """External brokers may refuse larger messages."""

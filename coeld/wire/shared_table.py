@@ -2,6 +2,9 @@
 
 Every device has a full copy, and coeld.swarm.update.replication merges copies. Members, tokens, API
 keys and removals exist only in an encrypted swarm. Rows travel and are stored as JSON.
+
+The fields are frozen, including those of aliases and their defaults. An older release would drop a
+new field, so the digests would never agree. New shared data needs its own table and digest.
 """
 
 from hashlib import sha256

@@ -10,8 +10,10 @@ import pytest
 
 from lab.installing.machine import CACHE, ROOT
 
+BASELINE = "7b8aab6e"
+"""Every later release works in one swarm with this one, 0.5.0."""
 PREVIOUS = "6859a38e"
-"""This is the release before the present one, 0.4.0."""
+"""This is 0.4.0, the last release that cannot work with the baseline."""
 SOURCES = CACHE / "releases"
 
 

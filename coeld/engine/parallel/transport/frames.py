@@ -53,9 +53,11 @@ from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
 VERSION: Final = 36
-"""Raise this whenever a message changes."""
+"""Every release since 0.5.0 speaks this version. A message may gain trailing fields with defaults,
+but the tuples in it may not: extend `Forward`, never `Batch`."""
 NUMERICS: Final = 6
-"""Raise this whenever logits change in any bit. Devices work together only if it is the same."""
+"""Identifies the logits, bit for bit. Devices work together only if it is the same, so neither it
+nor any logit may change."""
 HEADER: Final = struct.Struct("<4sBB18xI4x")
 TEXT_BYTES_MAX: Final = 4096
 """Limits a HELLO or ERROR, which is all that an unknown caller can make this device read."""
