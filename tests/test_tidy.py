@@ -33,6 +33,8 @@ SHARED = (
     "trust",
     "wire",
 )
+HEALTH_RULES = "swarm.health"
+"""This package has the same last name as the module coeld.wire.health."""
 STAGES = ("perception", "deployment", "compression", "update")
 VOCABULARY = (
     "ids",
@@ -59,6 +61,7 @@ VOCABULARY = (
     "health",
     "deaths",
     "fair_queue",
+    "requests",
     "device_names",
     "offer",
     "problems",
@@ -68,7 +71,7 @@ CORE = (
     "node",
     "node_status",
     "auction_status",
-    "probation",
+    HEALTH_RULES,
     "slot",
     "snapshot",
     "summary",
@@ -132,6 +135,8 @@ def part(path: Path) -> str:
 
 def part_of(module: str) -> str:
     """The name directly below coeld, or below one of its GROUPS; empty for other modules."""
+    if module.startswith(f"coeld.{HEALTH_RULES}"):
+        return HEALTH_RULES
     top, *names = [*module.split("."), "", ""]
     return "" if top != "coeld" else names[names[0] in GROUPS]
 
@@ -247,7 +252,7 @@ def test_stages_do_not_know_each_other_nor_the_node() -> None:
     for path in sources():
         if part(path) not in STAGES:
             continue
-        others = {"node", "node_status", "probation", "slot", "summary", "sim", *STAGES} - {
+        others = {"node", "node_status", HEALTH_RULES, "slot", "summary", "sim", *STAGES} - {
             part(path)
         }
         for module, line in imports(path):

@@ -88,7 +88,7 @@ class Parts:
         await self.bus.start()
         node = _node_config(self.reach, device.name, self.bus.port)
         self.node = Node(me, incarnation, node, rng)
-        self.node.perception.relapses.restore(*relapses)
+        self.node.relapses.restore(*relapses)
         self.gossip = GossipFeed(self.node)
         self.bus.name_of = self.node.perception.name_of
         self.mdns = await in_state_thread(

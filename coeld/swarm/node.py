@@ -37,14 +37,15 @@ from coeld.swarm.events import (
     StorageChecked,
     Tick,
 )
+from coeld.swarm.health.own_deaths import OwnDeaths
+from coeld.swarm.health.pace import PaceFilter, shares_cpus
+from coeld.swarm.health.probation import Probation
+from coeld.swarm.health.relapses import Relapses
 from coeld.swarm.node_status import describe
 from coeld.swarm.perception.gossip import releases
 from coeld.swarm.perception.gossiping import Perception
-from coeld.swarm.perception.own_deaths import OwnDeaths
-from coeld.swarm.perception.pace import PaceFilter, shares_cpus
 from coeld.swarm.perception.thresholds import Squeeze, with_links, with_resources
 from coeld.swarm.perception.workload import WorkloadMeter
-from coeld.swarm.probation import Probation
 from coeld.swarm.slot import Slot
 from coeld.swarm.update.fallbacks import Fallbacks
 from coeld.swarm.update.residency import Residency
@@ -72,8 +73,9 @@ class Node:
         self._pace = PaceFilter()
         self.residency = Residency(Fallbacks(SpeedPredictor), config.idle_s or NEVER)
         self.slots = [Slot(self.perception, 0, config)]
-        self._probation = Probation(self.perception, self.slots)
-        self._deaths = OwnDeaths(self.perception)
+        self.relapses = Relapses()
+        self._probation = Probation(self.perception, self.relapses, self.slots)
+        self._deaths = OwnDeaths(self.perception, self.relapses)
         self._workload_meters: dict[str, WorkloadMeter] = {}
         """An installed model's workload is remembered while it is closed."""
         self._resided_for: object = None
@@ -125,7 +127,7 @@ class Node:
             self._judge(now)
         self._out += self.perception.flush(now)
         out, self._out = self._out, []
-        self._due = min(self.perception.due, self._decide_at, self.perception.relapses.due(now))
+        self._due = min(self.perception.due, self._decide_at, self.relapses.due(now))
         return out
 
     def receive(self, received: MessageReceived, now: float) -> None:
@@ -346,9 +348,9 @@ class Node:
             case DeviceTested(passed) if self.health:
                 self._out += self._probation.tested(self.health, passed, now)
             case EngineStopped(cause, work):
-                self.perception.relapses.is_testing = False
+                self.relapses.cancel_test()
                 if cause:
-                    self._deaths.add(work, self.perception.relapses.add(cause, now), now)
+                    self._deaths.add(work, self.relapses.add(cause, now), now)
                 self.perception.advertise(
                     updated(me, data_host="", data_port=0, lacks_kv_memory=False)
                 )

@@ -96,7 +96,7 @@ def backoff_s(count: int, count_max: int = BACKOFF_STEPS) -> float:
 
 
 class RelapseRecord(Struct, frozen=True, array_like=True):
-    """Holds what a device gossips about its own faults; see coeld.swarm.perception.relapses."""
+    """Holds what a device gossips about its own faults; see coeld.swarm.health.relapses."""
 
     count: Annotated[int, Meta(ge=0, le=RELAPSES_MAX)] = 0
     cause: Annotated[str, Meta(pattern=r"^[a-z]{0,16}\Z")] = ""

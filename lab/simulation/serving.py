@@ -95,7 +95,7 @@ class Member:
         self.faults = swarm.faults[self.id]
         self.engine_deaths = 0
         if saved := swarm.saved_relapses.get(self.id):
-            device.node.perception.relapses.restore(saved.record, saved.counted_at)
+            device.node.relapses.restore(saved.record, saved.counted_at)
         self.health = device.node.health = client.health
         self.health.clock, merge = lambda: world.now, self.health.merge
         self.health.merge = lambda finding: (swarm.findings.append(finding), merge(finding))

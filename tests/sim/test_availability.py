@@ -134,7 +134,7 @@ def test_four_pis_keep_their_speed_whatever_the_bars(dying, count, is_back, move
     generation = world.layout.generation
     for device in others[:dying]:
         device.node.health = HealthTable(device.id, 1.0, lambda: world.now)
-        device.node.perception.relapses.restore(RelapseRecord(count - 1, "died"), 0.0)
+        device.node.relapses.restore(RelapseRecord(count - 1, "died"), 0.0)
         world.feed(device, EngineStopped(RelapseCause.DIED))
         world.crash_engine(device, restart_after_s=5)
     world.run(150)

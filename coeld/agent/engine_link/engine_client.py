@@ -39,7 +39,7 @@ from coeld.swarm.events import (
     KvMemoryReported,
     Tick,
 )
-from coeld.swarm.perception.watchdog import CHECK_S, Watchdog
+from coeld.swarm.health.watchdog import CHECK_S, Watchdog
 from coeld.wire.deaths import LOG_BYTES, Death, unpack_work
 from coeld.wire.demand import SLOTS_MAX
 from coeld.wire.health import DISK_STALL_S, Condition, Finding, HealthTable, RelapseCause

@@ -20,7 +20,6 @@ from coeld.agent.forwarding.continuation import Continuation
 from coeld.agent.forwarding.ledger import Ledger
 from coeld.agent.forwarding.members import Awaited, MemberCalls
 from coeld.agent.forwarding.protocol import ForwardedRequest, Frame
-from coeld.agent.forwarding.quarantine import Quarantine
 from coeld.agent.support.http_client import HttpPeer
 from coeld.diagnosis.advice import BROKEN_MODEL
 from coeld.errors import (
@@ -42,6 +41,7 @@ from coeld.settings.engine import EngineSettings
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.kv_bits import chosen_kv_bits
 from coeld.swarm.events import NanConfirmed, Used
+from coeld.swarm.health.quarantine import Quarantine
 from coeld.swarm.node import Node
 from coeld.swarm.summary import Prediction
 from coeld.wire.deaths import ID_BITS, fatal_requests

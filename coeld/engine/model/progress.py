@@ -2,7 +2,7 @@
 
 A *step* is one turn of a scheduler, or one pass for another device. Its count rises with each task
 of the kernels, each piece that is read of a file, and each poll of a peer. The counts go to the
-agent with every pong (coeld.swarm.perception.watchdog).
+agent with every pong (coeld.swarm.health.watchdog).
 """
 
 import ctypes

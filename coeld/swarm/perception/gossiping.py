@@ -23,7 +23,6 @@ from coeld.swarm.perception.flooding import FloodLimit
 from coeld.swarm.perception.gossip import first_record, newer, parcels
 from coeld.swarm.perception.members import FailureDetector, Member
 from coeld.swarm.perception.neighbours import NEIGHBOURS_MAX, Address, Links, neighbours_of
-from coeld.swarm.perception.relapses import Relapses
 from coeld.swarm.perception.spreading import BeatSchedule, View
 from coeld.wire.copying import updated
 from coeld.wire.records import (
@@ -58,7 +57,6 @@ class Perception:
         self.me = first_record(node, incarnation, config)
         self.published = self.me
         """This is `me` as last published; later changes have no version yet."""
-        self.relapses = Relapses()
         self.membership = FailureDetector(node, config, self._changed)
         self.market = self.supply = self.demand = 0
         kinds = "other_swarm", "forged_sender", "stale", "flooded", "twin"

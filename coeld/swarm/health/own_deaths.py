@@ -5,6 +5,7 @@ A death counts as a relapse at once. That is taken back if one of its requests p
 
 from dataclasses import dataclass
 
+from coeld.swarm.health.relapses import Relapses
 from coeld.swarm.perception.gossiping import Perception
 from coeld.wire.deaths import DEATHS_MAX, REMEMBER_S, Death, Deaths, fatal_requests
 
@@ -18,8 +19,8 @@ class _Entry:
 
 
 class OwnDeaths:
-    def __init__(self, perception: Perception) -> None:
-        self._perception = perception
+    def __init__(self, perception: Perception, relapses: Relapses) -> None:
+        self._perception, self._relapses = perception, relapses
         self._entries: list[_Entry] = []
 
     def add(self, death: Death, was_counted: bool, now: float) -> None:
@@ -30,13 +31,14 @@ class OwnDeaths:
         """Return the deaths to gossip."""
         if not self._entries:
             return ()
-        others, relapses = self._perception.present()[1:], self._perception.relapses
+        others, relapses = self._perception.present()[1:], self._relapses
         self._entries = [each for each in self._entries[-DEATHS_MAX:] if now < each.until]
         own = tuple(each.death for each in self._entries)
         fatal = fatal_requests([own, *(record.relapses.deaths for record in others)])
         for entry in self._entries:
             if not entry.is_excused and any(item.trace_id in fatal for item in entry.death):
-                entry.is_excused = relapses.is_wanted = True
+                entry.is_excused = True
+                relapses.request_test()
                 if entry.was_counted:
                     relapses.forgive()
         return own

@@ -1,6 +1,6 @@
 """Takes this device out of service after a relapse, and back in once it has passed a test. Pure.
 
-The device keeps its own count (coeld.swarm.perception.relapses), because only it sees all causes.
+The device keeps its own count (coeld.swarm.health.relapses), because only it sees all causes.
 Another member's finding of a wrong result lasts until this device gossips it about itself.
 
 Standbys cover a short bar, and a new layout a long one. If the model would be much slower that
@@ -13,6 +13,7 @@ from typing import Final
 
 from coeld.swarm.deployment.spare import slowdown_on_standbys, slowdown_when_replanned
 from coeld.swarm.events import BeginTest, Effect, Report, SaveRelapses
+from coeld.swarm.health.relapses import Relapses
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.slot import Slot
 from coeld.wire.copying import updated
@@ -31,8 +32,8 @@ SLOWDOWN_MAX: Final = 2.0
 
 
 class Probation:
-    def __init__(self, perception: Perception, slots: Sequence[Slot]) -> None:
-        self._perception, self._relapses, self._slots = perception, perception.relapses, slots
+    def __init__(self, perception: Perception, relapses: Relapses, slots: Sequence[Slot]) -> None:
+        self._perception, self._relapses, self._slots = perception, relapses, slots
         self._weighed_for: object = None
 
     def judge(
@@ -79,9 +80,10 @@ class Probation:
                 continue  # no device could check its test
             if not leaves and layout and slowdown_on_standbys(swarm, layout, without) >= limit:
                 leaves = record.is_wrong
-                self._relapses.is_wanted |= not leaves
+                if not leaves:
+                    self._relapses.request_test()
             if leaves and slowdown_when_replanned(swarm, without) >= limit:
-                self._relapses.is_wanted = True
+                self._relapses.request_test()
         return leaves and not self._relapses.is_wanted
 
     def order_test(self, health: HealthTable, now: float) -> list[Effect]:
@@ -90,7 +92,7 @@ class Probation:
         if not relapses.wants_test(now) or health.is_accused or not self._perception.me.data_port:
             return []
         if ready := [each for each in slots if each.is_ready_for_test]:
-            relapses.is_testing = True
+            relapses.begin_test()
             return [BeginTest(slot=min(ready, key=lambda each: each.computes_nan).index)]
         has_model = any((each.name or each.placement) and not each.lacks_memory for each in slots)
         if has_model or relapses.record.is_wrong:

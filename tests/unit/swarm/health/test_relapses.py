@@ -10,8 +10,8 @@ import pytest
 from coeld import state_files
 from coeld.agent.repair.relapse_file import RelapseFile
 from coeld.sizing.facts import FULL_PACE, Pace
-from coeld.swarm.perception.pace import PaceFilter
-from coeld.swarm.perception.relapses import Relapses
+from coeld.swarm.health.pace import PaceFilter
+from coeld.swarm.health.relapses import Relapses
 from coeld.wire.health import GOOD_SERVICE_S, NO_RELAPSES, RelapseCause, RelapseRecord
 from lab.waiting import until_async
 from tests.harness.seeds import seeds

@@ -27,10 +27,13 @@ class Relapses:
     def __init__(self) -> None:
         self.record = NO_RELAPSES
         self.counted_at = self.failed_at = self._tested_at = -NEVER
-        self.is_wanted = False
-        """The owner or the swarm wants a test before the bar ends."""
-        self.is_testing = False
+        self._is_wanted = self._is_testing = False
         self._lower_at = NEVER
+
+    @property
+    def is_wanted(self) -> bool:
+        """Return whether the owner or the swarm wants a test before the bar ends."""
+        return self._is_wanted
 
     @property
     def bar_s(self) -> float:
@@ -47,7 +50,7 @@ class Relapses:
         """The owner may have repaired a device that restarts, so it is tested at once."""
         if saved.cause in [*RelapseCause]:  # 0.4.0 also counted failed loads and slowness
             self.record = updated(saved, count=min(saved.count, _count_max(saved.cause)))
-            self.counted_at, self.is_wanted = counted_at, True
+            self.counted_at, self._is_wanted = counted_at, True
 
     def add(self, cause: RelapseCause, now: float) -> bool:
         """Note a relapse, and return whether it has raised the count."""
@@ -56,7 +59,7 @@ class Relapses:
             count, self.counted_at = count + (count < _count_max(cause)), now
         cause = RelapseCause.WRONG if self.record.is_wrong else cause
         self.record = updated(self.record, count=count, cause=cause.value, untested=True)
-        self.failed_at, self.is_wanted, self._lower_at = now, False, NEVER
+        self.failed_at, self._is_wanted, self._lower_at = now, False, NEVER
         return count > before
 
     def forgive(self) -> None:
@@ -71,13 +74,22 @@ class Relapses:
         elif not self.record.untested:
             self.record = NO_RELAPSES
 
+    def request_test(self) -> None:
+        self._is_wanted = True
+
     def wants_test(self, now: float) -> bool:
         is_due = self.is_wanted or not self.is_barred(now)
-        return is_due and not self.is_testing and now >= self._tested_at + RETEST_S
+        return is_due and not self._is_testing and now >= self._tested_at + RETEST_S
+
+    def begin_test(self) -> None:
+        self._is_testing = True
+
+    def cancel_test(self) -> None:
+        self._is_testing = False
 
     def tested(self, passed: bool | None, now: float) -> None:
         """Take the outcome of a test. None means that it could not be run."""
-        self.is_testing, self._tested_at = False, now
+        self._is_testing, self._tested_at = False, now
         if passed:
             self.record = updated(self.record, untested=False)
         elif passed is not None:

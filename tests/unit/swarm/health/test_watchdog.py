@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from coeld.swarm.perception.watchdog import HUNG_S, Watchdog
+from coeld.swarm.health.watchdog import HUNG_S, Watchdog
 from coeld.wire.health import DISK_STALL_S, PAUSE_S_MAX, Condition, HealthTable, StepProgress
 
 STUCK = StepProgress(1, 7, 0.0)
