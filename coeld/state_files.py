@@ -116,6 +116,24 @@ def read(path: Path, parse: Parser | None = None) -> bytes:
     return choose(path, parse).content
 
 
+def read_edit(path: Path) -> bytes:
+    """Returns the bytes of a file that an editor or an earlier release has written, in whatever
+    encoding, or nothing if it is intact, missing or damaged. Raises OSError.
+
+    A file that still ends with a checksum, a wrong one, is an edit only if it is newer than its
+    spare copy: damage on the disk does not change a file's time."""
+    try:
+        data, spare = _bytes(path), _spare_bytes(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return b""
+    if _verified(data) is not None or spare.startswith(data) or b"\0" * 4 in data:
+        return b""
+    if _HALF_A_CHECKSUM.search(data[-_LINE_BYTES:]):
+        is_newer = bool(spare) and path.stat().st_mtime_ns > spare_of(path).stat().st_mtime_ns
+        return data if is_newer else b""
+    return data
+
+
 def write(path: Path, content: bytes, mode: int = 0o600) -> None:
     """Replaces a text file. After a power cut it has the old content or the new. What it replaces
     is kept if the writer may not have read it. Raises OSError."""

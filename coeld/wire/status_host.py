@@ -101,6 +101,8 @@ class StorageStatus(Struct):
     """This folder's disk has less free space than the reserve."""
     reserve_bytes: int = 0
     """This is `device.disk_free_mb`."""
+    rejected_edit: str = ""
+    """This says why an edit of `aliases.json` is not applied, and what to do."""
 
 
 class PauseStatus(Struct):

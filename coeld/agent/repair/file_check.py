@@ -56,7 +56,6 @@ PARSERS: Final[dict[str, state_files.Parser]] = {
     "deletions.json": msgspec.json.Decoder(DeletionsFile).decode,
     "identity.json": msgspec.json.Decoder(Identity).decode,
     "paused-until": int,
-    "aliases.json": alias_file.parse,
 }
 
 log = logging.getLogger(__name__)
@@ -74,8 +73,10 @@ class Damage(NamedTuple):
 class FileCheck:
     """Collects the results of one check. It changes files only with `fix`."""
 
-    def __init__(self, fix: bool) -> None:
-        self._fix = fix
+    def __init__(self, fix: bool, keeps_edits: bool = False) -> None:
+        """With `keeps_edits`, a rejected edit of the aliases is left for the owner to correct."""
+        self._fix, self._keeps_edits = fix, keeps_edits or not fix
+        self.rejected_edit = ""
         self.damaged: list[Damage] = []
         self.repaired: list[Path] = []
         self.is_complete = True
@@ -102,12 +103,17 @@ class FileCheck:
 
     def _state_file(self, path: Path, advice: str) -> None:
         try:
-            chosen = state_files.choose(path, PARSERS.get(path.name))
+            if path.name == alias_file.FILE:
+                store = Store(path.parent)
+                if self._keeps_edits and (rejection := alias_file.rejected_edit(store)):
+                    self.rejected_edit = rejection
+                    return
+                chosen = alias_file.choose(store)
+            else:
+                chosen = state_files.choose(path, PARSERS.get(path.name))
             if chosen.error:
                 raise state_files.DamagedFile(path)
             if self._fix and not state_files.is_intact(path):
-                if path.name == alias_file.FILE:
-                    chosen = alias_file.with_edits(chosen)
                 state_files.repair(path, chosen)
             if chosen.is_spare:
                 self._note_spare(path)

@@ -60,6 +60,7 @@ class SelfRepair:
         self._state_dir, self._store_dir = where.state_dir, where.store_dir
         self._replication, self._emit = replication, emit
         self._damaged: list[Damage] = []
+        self._rejected_edit = ""
         self._read_only = ""
         """This folder is on a read-only disk."""
         self._full = ""
@@ -70,7 +71,9 @@ class SelfRepair:
 
     def status(self) -> StorageStatus:
         damaged = [DamageStatus(*each) for each in self._unrepaired()]
-        return StorageStatus(self._read_only, damaged, self._full, self._reserve_bytes)
+        return StorageStatus(
+            self._read_only, damaged, self._full, self._reserve_bytes, self._rejected_edit
+        )
 
     def load_failed(self, error: str) -> None:
         """Starts a scrub if the engine has met damage that it had not met before."""
@@ -125,14 +128,16 @@ class SelfRepair:
 
     async def _check_small_files(self) -> bool:
         """Returns whether all possible repairs were made."""
-        check = FileCheck(fix=True)
+        check = FileCheck(fix=True, keeps_edits=True)
         await in_state_thread(check.state, self._state_dir)
         with contextlib.suppress(ModelError, OSError):  # the library reports an unreadable store
             await asyncio.to_thread(check.store, Store(self._store_dir))
             await self._replication.find_incomplete_encoders()
         if check.repaired or {*check.damaged} - {*self._damaged}:
             self._damage_seen.set()
-        self._damaged = check.damaged
+        if check.rejected_edit not in ("", self._rejected_edit):
+            log.warning("%s", check.rejected_edit)
+        self._damaged, self._rejected_edit = check.damaged, check.rejected_edit
         self._replication.damaged_manifests = {each.model for each in check.damaged if each.model}
         return check.is_complete
 

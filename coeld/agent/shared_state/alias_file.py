@@ -3,6 +3,9 @@
 Commands and the daemon both change it. They lock the store's folder for that, and not the store,
 whose lock an import holds for hours.
 
+An edit with a mistake stays in the file, so that the owner can correct it. The spare copy is used
+meanwhile.
+
 Version 0.4.0 drops all fallbacks when it writes the file. So `fallbacks.json` repeats the entries
 that have some, and restores them to those that are otherwise unchanged.
 """
@@ -17,10 +20,11 @@ import msgspec
 from msgspec import Struct
 
 from coeld import state_files
+from coeld.agent.shared_state.alias_edit import InvalidEdit, edited_aliases
 from coeld.errors import BadModelFile, ModelError
 from coeld.store import folders
 from coeld.store.store import Store
-from coeld.swarm.update.aliases import after_edit, after_joining, defaults_of, merged, next_entry
+from coeld.swarm.update.aliases import after_joining, defaults_of, merged, next_entry
 from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Alias, Aliases
 
@@ -43,12 +47,45 @@ def parse(data: bytes) -> Aliases:
     return msgspec.json.decode(data, type=_Stored).aliases
 
 
-def with_edits(chosen: state_files.Choice) -> state_files.Choice:
-    """Turn the entries that an editor has changed into new ones, which win on all devices."""
-    with suppress(msgspec.DecodeError):  # there is no earlier content to compare with
-        entries = after_edit(parse(chosen.before_edit), parse(chosen.content))
-        return chosen._replace(content=msgspec.json.encode(_Stored(entries)))
-    return chosen
+def choose(store: Store) -> state_files.Choice:
+    """Return the copy that wins, with a valid edit applied. Raises as `state_files.choose` does."""
+    path = store.root / FILE
+    try:
+        if (entries := _edited(store)) is not None:
+            return state_files.Choice(msgspec.json.encode(_Stored(entries)), has_checksum=False)
+    except InvalidEdit:
+        if spare := state_files.read_spare(path):
+            return state_files.Choice(spare, is_spare=True)
+    return state_files.choose(path, parse)
+
+
+def rejected_edit(store: Store) -> str:
+    """Return why an edit of the file is not applied and what to do, or "" if there is none."""
+    try:
+        if state_files.read_spare(store.root / FILE):  # else the file counts as damaged
+            _edited(store)
+    except InvalidEdit as exc:
+        return (
+            f"The edit of {store.root / FILE} is not applied: {exc}. Correct it, or discard it "
+            "with `coeld doctor --fix`."
+        )
+    except (OSError, ModelError):  # `read_aliases` reports that
+        pass
+    return ""
+
+
+def _edited(store: Store) -> Aliases | None:
+    """Return the entries after an edit, or None if there is no edit. Without a spare copy to
+    compare with, a file that `parse` accepts is taken as it is. Raises InvalidEdit and OSError."""
+    path = store.root / FILE
+    if not (data := state_files.read_edit(path)):
+        return None
+    before: Aliases = ()
+    with suppress(ValueError, RecursionError):
+        if not (spare := state_files.read_spare(path)):
+            return parse(data)
+        before = parse(spare)
+    return edited_aliases(data, before, store.names())
 
 
 @contextmanager
@@ -66,7 +103,7 @@ def read_aliases(store: Store) -> Aliases:
     """Raises ModelError."""
     path = store.root / FILE
     try:
-        return _restored(store, parse(with_edits(state_files.choose(path, parse)).content))
+        return _restored(store, parse(choose(store).content))
     except (FileNotFoundError, NotADirectoryError):
         return ()
     except state_files.DamagedFile as exc:
@@ -134,7 +171,7 @@ def _changing(store: Store) -> Iterator[Aliases]:
             with suppress(DamagedAliases):
                 stored = read_aliases(store)
             if stored and not state_files.is_intact(path):
-                state_files.repair(path, with_edits(state_files.choose(path, parse)))
+                state_files.repair(path, choose(store))
             yield stored
         folders.hand_over(store.root)
     except OSError as exc:

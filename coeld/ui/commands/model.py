@@ -8,7 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from coeld.agent.shared_state.alias_file import add_aliases, read_aliases, set_own_defaults
+from coeld.agent.shared_state.alias_file import (
+    add_aliases,
+    read_aliases,
+    rejected_edit,
+    set_own_defaults,
+)
 from coeld.errors import CoeldError
 from coeld.host.daemon_client import STATUS_S, daemon_status, delete, get_json
 from coeld.importing.install import PARTS, usable_source
@@ -205,7 +210,14 @@ def _report_encoder(store: Store, manifest: EncoderManifest, seconds: float) -> 
 def _list(args: argparse.Namespace) -> None:
     from coeld.ui.models.listing import list_models  # imports the planner
 
-    list_models(store_of(args), args)
+    store = store_of(args)
+    _warn_of_rejected_edit(store)
+    list_models(store, args)
+
+
+def _warn_of_rejected_edit(store: Store) -> None:
+    if rejection := rejected_edit(store):
+        print(f"coeld: {rejection}", file=sys.stderr)
 
 
 def _parameter(text: str) -> tuple[str, Any]:

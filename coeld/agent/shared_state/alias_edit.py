@@ -1,0 +1,143 @@
+"""Parses an `aliases.json` that someone has edited, and locates its mistakes. Pure.
+
+Stored files are read leniently, because later releases may add defaults. In an edit, an unknown key
+is a mistake.
+"""
+
+import json
+import re
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from difflib import get_close_matches
+from typing import Any, Final, Literal
+
+import msgspec
+from msgspec import Struct
+
+from coeld.errors import CoeldError
+from coeld.importing.sources.names import find_name, model_name, parse_alias
+from coeld.settings.text_files import decoded
+from coeld.swarm.update.aliases import after_edit, targets
+from coeld.wire.defaults import Defaults
+from coeld.wire.demand import Alias, Aliases
+
+CHECKSUM_LINE: Final = re.compile(r"^[ \t]{64}\r?$", re.MULTILINE)
+SEPARATORS: Final = re.compile(r"[\s,:]*")
+KEYS: Final = Defaults.__struct_fields__
+
+JsonPath = Sequence[str | int]
+
+
+class InvalidEdit(ValueError):
+    """The message names the line and the cause."""
+
+
+class _Edited(Struct, forbid_unknown_fields=True):
+    aliases: list[list[Any]]
+    version: Literal[1, 2] = 2
+
+
+def edited_aliases(data: bytes, before: Aliases, models: Collection[str]) -> Aliases:
+    """Returns `before` with the changed entries as new ones, which win on all devices. `models`
+    are the names of the installed models. Raises InvalidEdit."""
+    try:
+        text = decoded(data)
+    except ValueError as exc:
+        raise InvalidEdit(str(exc)) from None
+    if found := CHECKSUM_LINE.search(text, len(text.rstrip())):
+        raise _invalid(text, found.start(), "this line is a checksum, and must be deleted")
+    rows = _converted(text, _parsed(text), _Edited, ()).aliases
+    stored = {alias.name: json.loads(msgspec.json.encode(alias)) for alias in before}
+    changed = []
+    for index, row in enumerate(rows):
+        if not (row and isinstance(row[0], str) and stored.get(row[0]) == row):
+            path = "aliases", index
+            _check_keys(text, row, path)
+            changed.append(_converted(text, _normalized(row, before, models), Alias, path))
+    return after_edit(before, tuple(changed))
+
+
+def _parsed(text: str) -> Any:
+    data = text.encode()
+    try:
+        return msgspec.json.decode(data)
+    except RecursionError:
+        raise _invalid(text, 0, "the JSON is nested too deeply") from None
+    except msgspec.DecodeError as exc:
+        found = re.fullmatch(r"JSON is malformed: (.*) \(byte (\d+)\)", str(exc))
+        if found is None:
+            raise _invalid(text, len(text.rstrip()), f"the JSON is invalid ({exc})") from None
+        offset = len(data[: int(found[2])].decode(errors="ignore"))
+        raise _invalid(text, offset, f"the JSON is invalid ({found[1]})") from None
+
+
+def _check_keys(text: str, row: list[Any], path: JsonPath) -> None:
+    defaults = row[3] if len(row) > 3 and isinstance(row[3], dict) else {}
+    for key in defaults:
+        if key not in KEYS:
+            similar = get_close_matches(key[:64], KEYS, n=1)
+            hint = f'did you mean "{similar[0]}"?' if similar else f"use {', '.join(KEYS)}"
+            cause = f"the key {json.dumps(key[:64])} is unknown ({hint})"
+            raise _invalid(text, _offset(text, (*path, 3, key)), cause)
+
+
+def _normalized(row: list[Any], before: Aliases, models: Collection[str]) -> list[Any]:
+    """Spells names as `coeld model cp` does. What is invalid stays, for `_converted` to report."""
+
+    def model(name: Any) -> Any:
+        if not (name and isinstance(name, str)):
+            return name
+        return find_name(name, models, targets(before, models)) or model_name(name)
+
+    if len(row) < 3:
+        return row
+    name, ticket, target, defaults, label, *rest = [*row, *[{}, ""][len(row) - 3 :]]
+    if isinstance(name, str):
+        with suppress(CoeldError):
+            name, spelling = parse_alias(name)
+            label = spelling or label
+    if isinstance(defaults, dict) and isinstance(defaults.get("fallbacks"), list):
+        defaults = defaults | {"fallbacks": [*map(model, defaults["fallbacks"])]}
+    return [name, ticket, model(target), defaults, label, *rest]
+
+
+def _converted(text: str, value: Any, kind: Any, path: JsonPath) -> Any:
+    """`path` leads to `value` in `text`."""
+    try:
+        return msgspec.convert(value, kind)
+    except msgspec.ValidationError as exc:
+        cause, _, where = str(exc).partition(" - at `$")
+        steps = [key or int(index) for key, index in re.findall(r"\.(\w+)|\[(\d+)\]", where)]
+        if "matching regex" in cause:
+            cause = "a name has at most 64 letters, digits, dots, hyphens and underscores"
+        raise _invalid(text, _offset(text, (*path, *steps)), cause[0].lower() + cause[1:]) from None
+
+
+def _offset(text: str, path: JsonPath) -> int:
+    """Returns where the value at `path` begins in valid JSON, or else its nearest parent."""
+    decoder = json.JSONDecoder(parse_int=str)
+
+    def skip(at: int) -> int:
+        found = SEPARATORS.match(text, at)
+        return found.end() if found else at
+
+    start = skip(0)
+    for step in path:
+        at, index = skip(start + 1), 0
+        while text[at] not in "]}":
+            key: object = index
+            if text[start] == "{":
+                key, at = decoder.raw_decode(text, at)
+                at = skip(at)
+            if key == step:
+                break
+            at, index = skip(decoder.raw_decode(text, at)[1]), index + 1
+        else:
+            break
+        start = at
+    return start
+
+
+def _invalid(text: str, offset: int, cause: str) -> InvalidEdit:
+    line, column = text.count("\n", 0, offset) + 1, offset - text.rfind("\n", 0, offset)
+    return InvalidEdit(f"line {line}, column {column}: {cause[:400]}")
