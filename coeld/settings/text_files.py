@@ -2,8 +2,10 @@
 
 import codecs
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from coeld.errors import ConfigError
 from coeld.settings.file_kinds import HEAD_BYTES, FileKind, kind_of
@@ -66,10 +68,26 @@ def decoded(data: bytes, errors: str = "strict", whole: bool = True) -> str:
 
 def read_text(path: Path, bytes_max: int = -1) -> str:
     """Returns a file's text, or only its first `bytes_max` bytes. Raises ConfigError."""
+    with _opened(path) as file:
+        data = file.read(bytes_max)
+        return decoded(data, whole=len(data) != bytes_max)
+
+
+def read_whole_text(path: Path, bytes_max: int) -> str:
+    """Returns a file's text. Raises ConfigError, also if it has more than `bytes_max` bytes."""
+    with _opened(path) as file:
+        data = file.read(bytes_max + 1)
+        if len(data) > bytes_max:
+            raise ValueError(f"it is larger than the limit of {bytes_max / (1 << 20):g} MiB")
+        return decoded(data)
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[BinaryIO]:
+    """Turns errors in reading and decoding into ConfigError."""
     try:
         with path.open("rb") as file:
-            data = file.read(bytes_max)
-        return decoded(data, whole=len(data) != bytes_max)
+            yield file
     except (OSError, ValueError) as exc:
         reason = exc.strerror if isinstance(exc, OSError) else exc
         raise ConfigError(f"{path} cannot be read: {reason}.") from exc

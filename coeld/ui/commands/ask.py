@@ -1,7 +1,6 @@
 """`coeld ask` sends one question, and streams its answer to the terminal."""
 
 import argparse
-import json
 import re
 import sys
 from base64 import b64encode
@@ -9,8 +8,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, TextIO
 
-from coeld.errors import BadRequest, CoeldError, ConfigError
-from coeld.settings.text_files import read_text
+from coeld.errors import BadRequest, CoeldError
 from coeld.ui.client import add_socket_options, socket_of, stream_with_retries
 from coeld.ui.daemon_lease import leased
 from coeld.ui.question import read_question
@@ -18,10 +16,10 @@ from coeld.ui.render.answer_stats import stats_lines
 from coeld.ui.render.columns import printable
 from coeld.ui.render.prefill import showing_prefill
 from coeld.ui.render.word_wrap import WordWrapper, terminal_columns
+from coeld.ui.schema_file import response_format
 
 IMAGE_BYTES_MAX: Final = 35 << 20
 """An image of this size still fits the body of a request as base64."""
-SCHEMA_BYTES_MAX: Final = 8 << 20
 CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """Matches the control characters other than tab and line feed."""
 
@@ -70,7 +68,7 @@ def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> N
     )
     parser.add_argument(
         "--format",
-        type=_response_format,
+        type=response_format,
         metavar="json|SCHEMA_FILE",
         help="answer with a JSON object, or with JSON that matches the file's JSON Schema",
     )
@@ -88,21 +86,6 @@ def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> N
         metavar="S",
         help="seconds to wait for a swarm that is still organising itself (default: 15)",
     )
-
-
-def _response_format(text: str) -> dict[str, Any]:
-    if text.lower() == "json":
-        return {"type": "json_object"}
-    advice = "Write --format json, or name a file with a JSON Schema."
-    try:
-        schema = json.loads(read_text(Path(text), SCHEMA_BYTES_MAX))
-    except ConfigError as exc:
-        raise argparse.ArgumentTypeError(f"{exc} {advice}") from exc
-    except (ValueError, RecursionError) as exc:
-        raise argparse.ArgumentTypeError(f"{text} is not valid JSON: {exc}. {advice}") from exc
-    if not isinstance(schema, dict):
-        raise argparse.ArgumentTypeError(f"{text} holds no JSON object. {advice}")
-    return {"type": "json_schema", "json_schema": {"name": "answer", "schema": schema}}
 
 
 def sampling(arguments: argparse.Namespace) -> dict[str, Any]:
