@@ -5,14 +5,17 @@ import re
 import select
 import stat
 import sys
-from collections.abc import Iterator
+import time
 from typing import Final
 
 from coeld.errors import BadRequest
 from coeld.settings.text_files import decoded
 
-SILENCE_S: Final = 2.0
-"""After this long without input, the user is notified that the command waits for it."""
+NOTICE_S: Final = 2.0
+"""If the input has not ended after this long, the user is told that the command waits for it."""
+WAITING: Final = "coeld: reading standard input to its end (to skip it: < /dev/null)"
+INPUT_BYTES_MAX: Final = 8 << 20
+"""This is the limit of a request's body."""
 SOCKET_S: Final = 0.5
 """A socket has this long to deliver its first byte. Node.js passes input through one, and leaves
 it open when there is none."""
@@ -57,15 +60,25 @@ def _is_readable(within_s: float | None) -> bool:
 
 
 def _standard_input() -> str:
-    if not _is_readable(SILENCE_S):
-        print("coeld: reading standard input to its end (to skip it: < /dev/null)", file=sys.stderr)
     try:
-        return decoded(b"".join(_chunks()))
+        return decoded(_read_to_end())
     except (OSError, ValueError) as exc:
         raise BadRequest(f"standard input cannot be read: {exc}.") from exc
 
 
-def _chunks() -> Iterator[bytes]:
-    """Unlike `sys.stdin`, this also reads to the end if the parent has made it non-blocking."""
-    while _is_readable(None) and (chunk := os.read(sys.stdin.fileno(), CHUNK_BYTES)):
-        yield chunk
+def _read_to_end() -> bytes:
+    """Unlike `sys.stdin`, this also works if the parent has made the input non-blocking."""
+    data = bytearray()
+    notice_at_s: float | None = time.monotonic() + NOTICE_S
+    while len(data) <= INPUT_BYTES_MAX:
+        if notice_at_s is not None and not _is_readable(max(0.0, notice_at_s - time.monotonic())):
+            print(WAITING, file=sys.stderr)
+            notice_at_s = None
+        _is_readable(None)
+        if not (chunk := os.read(sys.stdin.fileno(), CHUNK_BYTES)):
+            return bytes(data)
+        data += chunk
+    raise BadRequest(
+        f"standard input is larger than {INPUT_BYTES_MAX >> 20} MiB, which is the limit of a "
+        "request. Send a part of it, for example with `tail -n 200`."
+    )

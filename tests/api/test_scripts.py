@@ -28,7 +28,7 @@ REFUSALS = {
     "ask fail": "It broke half way",
     "ask one two --format json --max-tokens 1": "JSON is incomplete",
     "run tiny uncovered --wait 0": "12345 bytes",
-    "run tiny": "The question is empty",
+    "run tiny -": "The question is empty",
     "run smolm2 hi": "(similar: smollm2-135m-instruct",
     "model add llama3": "(similar: llama-3.2-3b-instruct)",
     "model rm absent --everywhere": "absent",

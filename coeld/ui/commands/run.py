@@ -56,7 +56,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> None:
     question = read_question(args.text)
-    if question is not None and not question.strip():
+    is_empty = question is not None and not question.strip()
+    if is_empty and args.text:
         raise BadRequest("The question is empty: write one, or leave it out to chat in a terminal.")
     status = daemon_status(socket_of(args))
     if status and not args.store:
@@ -64,6 +65,9 @@ def run(args: argparse.Namespace) -> None:
     else:
         store = store_of(args, to_change=True)
     args.model = _installed(args, store, status)
+    if is_empty:
+        _notify(f"{args.model} is installed. Standard input is empty, so there is no question.")
+        return
     with _daemon(args, store) as args.socket:
         if question:
             ask(question, args)

@@ -1,13 +1,17 @@
 """Piped text reaches the model the same, however it was saved. Other files are named."""
 
+import io
+import os
 import socket
+import sys
 from contextlib import ExitStack
 
 import pytest
 
+from coeld.agent.api.answering import BODY_BYTES_MAX
 from coeld.errors import BadRequest
 from coeld.ui.prompt import LineReader
-from coeld.ui.question import read_question
+from coeld.ui.question import INPUT_BYTES_MAX, read_question
 
 TEXT = "Rita pays 41 € for the lunch.\nGrüße\n"
 
@@ -75,3 +79,29 @@ def test_a_socket_is_read_like_a_pipe_unless_it_stays_empty(monkeypatch, capsys)
         ours.sendall(TEXT.encode())
         ours.shutdown(socket.SHUT_WR)
         assert read_question(["Who?"]) == f"Who?\n\n{TEXT}"
+
+
+def test_input_beyond_the_limit_of_a_request_is_refused_without_reading_it_all(pipe):
+    pipe(b"a" * INPUT_BYTES_MAX)
+    assert len(read_question([])) == INPUT_BYTES_MAX == BODY_BYTES_MAX
+    pipe(b"a" * 2 * INPUT_BYTES_MAX)
+    with pytest.raises(BadRequest, match="larger than 8 MiB"):
+        read_question([])
+    assert os.lseek(sys.stdin.fileno(), 0, os.SEEK_CUR) < 1.1 * INPUT_BYTES_MAX
+
+
+def test_a_wait_for_the_rest_of_the_input_is_announced(monkeypatch):
+    ours, theirs = socket.socketpair()
+
+    class Stderr(io.StringIO):
+        def write(self, text):
+            ours.close()  # the input ends only once the user has been told
+            return super().write(text)
+
+    with ours, theirs, theirs.makefile() as stdin:
+        monkeypatch.setattr("sys.stdin", stdin)
+        monkeypatch.setattr("sys.stderr", stderr := Stderr())
+        monkeypatch.setattr("coeld.ui.question.NOTICE_S", 0.01)
+        ours.sendall(b"door")
+        assert read_question(["Locked?"]) == "Locked?\n\ndoor"
+    assert stderr.getvalue().count("reading standard input to its end") == 1

@@ -99,6 +99,14 @@ def test_without_a_daemon_the_list_measures_this_device() -> None:
     assert smallest["swarm"] is None
 
 
+def test_empty_input_only_installs_the_model(tiny_gguf: Path) -> None:
+    assert coeld("run", tiny_gguf, "-").returncode == 1
+    assert not Path("store/models/tiny.json").exists()
+    done = coeld("run", tiny_gguf)
+    assert (done.returncode, done.stdout) == (0, ""), done.stderr
+    assert Path("store/models/tiny.json").exists()
+
+
 def test_a_file_that_changed_is_not_answered_by_its_older_import(
     tiny_store, tiny_next_gguf
 ) -> None:
