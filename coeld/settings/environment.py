@@ -122,6 +122,15 @@ def read_environment_file(path: Path) -> dict[str, str]:
     return found
 
 
+def with_variable(path: Path, name: str, value: str) -> bytes:
+    """Returns an environment file's content with one variable set. UTF-16 becomes UTF-8, which
+    systemd needs, and other bytes stay as they are. Raises ConfigError."""
+    others = ASSIGNMENT.sub(lambda found: "" if found[1] == name else found[0], _file_text(path))
+    others = others.rstrip("\n")
+    separator = "\n\n" if others.endswith("\\") else "\n"  # a backslash continues its line
+    return f"{others}{separator if others else ''}{name}={value}\n".encode(errors="surrogateescape")
+
+
 def _file_text(path: Path) -> str:
     try:
         return re.sub(r"\r\n?", "\n", decoded(path.read_bytes(), "surrogateescape"))

@@ -11,12 +11,13 @@ import zlib
 from collections.abc import Iterable
 from hashlib import sha256
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, BinaryIO, Final
 
 import msgspec
 from msgspec import Meta, Struct
 
 from coeld.errors import BadRequest
+from coeld.settings.text_files import decoded
 from coeld.wire.shared_table import TOKENS_MAX, TokenRecord, UnixTime
 
 PREFIX: Final = "coeld-join-"
@@ -81,9 +82,9 @@ def parse(text: str, source: str) -> Token:
     if version.isdigit() and version > FORMAT:
         raise BadRequest(f"the join token in {source} is from a newer coeld. Update this one.")
     try:
-        decoded = base64.b32decode(encoded.upper() + "=" * (-len(encoded) % 8))
-        if version == FORMAT and decoded[-4:] == _checksum(decoded[:-4]):
-            return msgspec.msgpack.decode(decoded[:-4], type=Token)
+        data = base64.b32decode(encoded.upper() + "=" * (-len(encoded) % 8))
+        if version == FORMAT and data[-4:] == _checksum(data[:-4]):
+            return msgspec.msgpack.decode(data[:-4], type=Token)
     except ValueError:
         pass
     raise BadRequest(f"the join token in {source} is incomplete or mistyped. Copy it again.")
@@ -94,10 +95,19 @@ def read_file(path: str) -> Token:
     if looks_like_token(path):
         raise BadRequest("a join token was given in place of the name of a file that holds it.")
     try:
-        with Path(path).open(encoding="utf-8-sig", errors="replace") as file:
-            return parse(file.read(CHARS_MAX), path)
+        with Path(path).open("rb") as file:
+            return read_from(file, path)
     except OSError as exc:
         raise BadRequest(f"the token file {path} cannot be read: {exc.strerror}.") from exc
+
+
+def read_from(file: BinaryIO, source: str) -> Token:
+    """Reads a token in any Unicode encoding. Raises BadRequest and OSError."""
+    try:
+        text = decoded(file.read(4 * CHARS_MAX), errors="replace")
+    except ValueError:  # it is not text, which `parse` reports
+        text = ""
+    return parse(text, source)
 
 
 def looks_like_token(text: str) -> bool:

@@ -98,4 +98,4 @@ def _token(path: str) -> Token:
         import getpass
 
         return join_token.parse(getpass.getpass("Token: "), "the input")
-    return join_token.parse(sys.stdin.read(join_token.CHARS_MAX), "standard input")
+    return join_token.read_from(sys.stdin.buffer, "standard input")

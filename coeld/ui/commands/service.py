@@ -7,7 +7,6 @@ and `engine.gpu`.
 import argparse
 import contextlib
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -21,6 +20,7 @@ from coeld.host import sandbox
 from coeld.host.places import SERVICE_SOCKET
 from coeld.host.processes import without_secrets
 from coeld.settings.config import SYSTEM_VARIABLES, Config, load_system
+from coeld.settings.environment import with_variable
 from coeld.store.store import SERVICE_STATE, free_bytes
 from coeld.ui.service import gpu_packages, launcher
 
@@ -76,9 +76,7 @@ def _set_variable(name: str, value: str) -> None:
     """Set a variable in the service's environment file, and keep its other lines."""
     SYSTEM_VARIABLES.parent.mkdir(exist_ok=True)
     SYSTEM_VARIABLES.touch(0o600)
-    lines = SYSTEM_VARIABLES.read_text("utf-8").splitlines()
-    others = [line for line in lines if not re.match(rf"\s*{name}\s*=", line)]
-    SYSTEM_VARIABLES.write_text("\n".join([*others, f"{name}={value}\n"]), "utf-8")
+    SYSTEM_VARIABLES.write_bytes(with_variable(SYSTEM_VARIABLES, name, value))
 
 
 def _install_gpu(config: Config) -> None:

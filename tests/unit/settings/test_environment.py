@@ -11,7 +11,7 @@ from coeld.errors import ConfigError
 from coeld.host import child
 from coeld.settings import config
 from coeld.settings.config import Config, load
-from coeld.settings.environment import read_environment_file, strip_quotes, warnings
+from coeld.settings.environment import read_environment_file, strip_quotes, warnings, with_variable
 from coeld.ui.cli import main, parser_for
 from coeld.ui.commands.doctor import examine
 
@@ -259,3 +259,18 @@ def test_each_line_without_effect_is_named_once_and_fails_doctor() -> None:
     checks = examine(parser_for(["doctor"]).parse_args(["doctor", "--socket", "none"]))
     found = (check.advice for check in checks if check.name == "configuration")
     assert [*islice(found, len(expected))] == expected
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (b"", b""),
+        (b"# K\xfcche \x85\r\nA=1", b"# K\xfcche \x85\nA=1\n"),
+        ("# Küche\nA=1\n".encode("utf-16"), "# Küche\nA=1\n".encode()),
+        (b"A=1\n COELD_ENGINE_GPU = o\\\nn\n", b"A=1\n"),
+        (b"A=1\\\n", b"A=1\\\n\n"),
+    ],
+)
+def test_setting_a_variable_keeps_the_other_lines(tmp_path, before, after):
+    (path := tmp_path / "agent.env").write_bytes(before)
+    assert with_variable(path, "COELD_ENGINE_GPU", "off") == after + b"COELD_ENGINE_GPU=off\n"

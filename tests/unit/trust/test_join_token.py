@@ -35,8 +35,9 @@ def test_a_swarm_file_from_before_tokens_has_none() -> None:
     assert (key.tokens, key.founded_by) == ((), "")
 
 
-def test_line_breaks_and_a_byte_order_mark_are_ignored(tmp_path: Path) -> None:
-    (tmp_path / "token").write_text(f"\ufeff {TEXT[:40]}\r\n  {TEXT[40:]}\r\n")
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_line_breaks_and_the_encoding_are_ignored(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "token").write_text(f" {TEXT[:40]}\r\n  {TEXT[40:]}\r\n", encoding)
     assert join_token.read_file(str(tmp_path / "token")) == TOKEN
 
 
