@@ -100,7 +100,7 @@ def swap(engine: Path) -> Iterator[Check]:
     found = re.search(r"^VmSwap:\s*(\d+) kB", text(engine / "status"), re.M)
     swapped_bytes = int(found[1]) * 1024 if found else 0
     if swapped_bytes > SWAPPED_BYTES:
-        advice = "Each token waits for the disk: end other programs, or lower memory.budget_mb."
+        advice = "Each token waits for the disk: end other programs, or choose a smaller model."
         if not re.search(r"^Max locked memory\s+unlimited", text(engine / "limits"), re.M):
             advice += f" {ALLOW_LOCKING}"
         yield Check("swap", f"{swapped_bytes / 1e6:,.0f} MB of the engine are swapped out", advice)

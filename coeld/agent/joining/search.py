@@ -184,11 +184,21 @@ async def join(text: str, at: str, name: str, own_port: int = 0) -> SwarmKey:
                 await asyncio.sleep(ROUND_S)
     if refusal := attempts.refusal or (at and attempts.wrong_device):
         raise refusal
-    where = f"at {at}" if at else "on the local network"
-    raise Unavailable(
-        f"no device with this invitation was found {where}. Is it on, in the same network, and its "
-        f"port open (1884/tcp{'' if at else ', 5353/udp'})? "
-        + ("" if at else "Where multicast does not pass, name its address: --at 192.168.1.20.")
+    raise Unavailable(_not_found(at))
+
+
+def _not_found(at: str) -> str:
+    """A search by mDNS finds only open invitations with the code's number."""
+    if at:
+        return (
+            f"no device with this invitation was found at {at}. Is it on, in the same network, and "
+            "its port open (1884/tcp)?"
+        )
+    return (
+        "the code may be mistyped, used or expired: no device with this invitation was found on "
+        "the local network. Compare the code, or get a new one with `coeld invite`. If it is "
+        "right, check that the inviting device is on, in the same network, and its ports open "
+        "(1884/tcp, 5353/udp). Where multicast does not pass, name its address: --at 192.168.1.20."
     )
 
 

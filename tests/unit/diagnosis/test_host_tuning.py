@@ -126,7 +126,7 @@ def test_offline_cores_are_named(tmp_path, board, online, smt, wanted) -> None:
 def test_a_swapped_engine_gets_advice_on_locking_only_if_it_is_limited(tmp_path, limit) -> None:
     limits = f"Max locked memory         {limit:21}{limit:21}bytes"
     (check,) = swap(imitate(tmp_path, {"status": "VmSwap:\t  900000 kB", "limits": limits}))
-    assert "memory.budget_mb" in check.advice
+    assert "a smaller model" in check.advice
     assert ("/etc/security/limits.d/" in check.advice) == (limit != "unlimited")
 
 
