@@ -192,10 +192,53 @@ def test_desktop_apps_need_no_key_on_this_machine_only(device: Device) -> None:
 def test_another_machine_discovers_the_model_without_a_key(device: Device, key: str) -> None:
     assert json.loads(remote(path="/api/version")[2]).keys() == {"version"}
     (model,) = json.loads(remote(path="/api/tags", Host="pi.local:11434")[2])["models"]
-    assert model.keys() == {"name", "model", "details", "capabilities"}
+    assert model.keys() == {"name", "model", "details", "capabilities", "digest"}
     shown = json.loads(remote("POST", "/api/show", body=json.dumps(model))[2])
     assert shown["capabilities"] == ["completion", "tools"]
-    assert "digest" in remote(path="/api/tags", X_Api_Key=key)[2]
+    (known,) = json.loads(remote(path="/api/tags", X_Api_Key=key)[2])["models"]
+    assert len(model["digest"]) == 64
+    assert model["digest"] != known["digest"]
+
+
+def test_only_the_ollama_command_gets_a_403_for_its_missing_key(device: Device, key: str) -> None:
+    command = "ollama/0.24.0 (arm64 linux) Go/go1.26.0"
+    status, _, text = remote(path="/api/ps", User_Agent=command)
+    assert status == 403
+    assert f"ssh -N -L 11434:127.0.0.1:{PORT}" in json.loads(text)["error"]
+    assert remote(path="/v1/models", User_Agent=command)[0] == 401
+    assert remote(path="/api/ps", User_Agent="ollama-python/0.6.1 (x86_64 linux)")[0] == 401
+
+
+@pytest.fixture
+def laptop(lan: str) -> Iterator[int]:
+    """Yields the network namespace of another machine, which reaches the device at 10.9.1.1."""
+    namespace = namespaces.make()
+    peer = f"peer name eth0 netns /proc/{os.getpid()}/fd/{namespace}"
+
+    def ip(*lines: str) -> None:
+        subprocess.run(["ip", "-batch", "-"], input="\n".join(lines), text=True, check=True)
+
+    ip(f"link add cable up type veth {peer}", "address add 10.9.1.1/24 dev cable")
+    with namespaces.inside(namespace):
+        ip("address add 10.9.1.2/24 dev eth0", "link set eth0 up")
+    yield namespace
+    os.close(namespace)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("ollama"), reason="needs the ollama command")
+def test_the_ollama_command_lists_models_and_says_how_to_connect(device, key, laptop, tmp_path):
+    def run(*words: str) -> subprocess.CompletedProcess[str]:
+        env = os.environ | {"OLLAMA_HOST": f"10.9.1.1:{PORT}", "HOME": str(tmp_path)}
+        with namespaces.inside(laptop):
+            return subprocess.run(
+                ["ollama", *words], env=env, input="", capture_output=True, text=True
+            )
+
+    assert "tiny:latest" in run("list").stdout
+    for words in ("run", "tiny", "Hello"), ("ps",), ("pull", "tiny"):
+        done = run(*words)
+        assert (done.returncode, "ssh -N -L" in done.stderr) == (1, True), done
 
 
 def test_a_proxy_opens_discovery_only_to_nearby_clients(device: Device, key: str) -> None:

@@ -71,7 +71,7 @@ def test_an_alias_is_listed_as_written_and_shows_what_it_inherits(client):
 
 def test_what_has_no_effect_is_refused_or_reported(client):
     for fields, words in (
-        ({"template": "{{ .Prompt }}"}, "own chat template"),
+        ({"template": "Q: {{ .Prompt }} A:"}, "own chat template"),
         ({"adapters": {"a.gguf": "sha256:0"}}, "LoRA"),
         ({"quantize": "q4_0"}, "--bits"),
         ({"parameters": {"mirostat": 2}}, "mirostat"),
@@ -82,6 +82,14 @@ def test_what_has_no_effect_is_refused_or_reported(client):
             client.create(ALIAS, from_=MODEL, **fields)
     first, last = client.create(ALIAS, from_=MODEL, parameters={"num_gpu": 9}, stream=True)
     assert (first.status, last.status) == ("ignoring num_gpu: it has no effect", "success")
+
+
+def test_lines_that_stand_for_the_models_own_format_are_accepted_with_a_note(client, url):
+    for template in "{{ .Prompt }}", "{{.Prompt}}\n", client.show(MODEL).template:
+        body = {"model": "cook", "from": MODEL, "stream": False, "template": template}
+        reply = httpx.post(f"{url}/api/create", json=body | {"renderer": "x", "parser": "x"})
+        assert reply.json()["x_coeld"]["ignored"] == ["template", "renderer", "parser"]
+    client.delete("cook")
 
 
 @pytest.mark.slow

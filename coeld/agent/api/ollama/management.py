@@ -29,7 +29,6 @@ from coeld.errors import BadModelFile, BadRequest, ModelError, UnsupportedModel
 from coeld.importing.sources.catalogue import CatalogueEntry, catalogue
 from coeld.importing.sources.names import alias_name, installed_name, parse_alias
 from coeld.swarm.update.aliases import check_defaults, check_free, check_unaliased, inherited
-from coeld.wire.defaults import NO_EFFECT
 from coeld.wire.status import DaemonStatus
 
 PROGRESS_S: Final = 0.25
@@ -135,7 +134,7 @@ class Management:
         _require_right(request)
         params = read_create(await body_of(request))
         await self._add_alias(params.model or params.name, params.source, params.changes())
-        ignored = sorted(NO_EFFECT & params.parameters.keys()) + ["license"] * bool(params.license)
+        ignored = params.ignored()
         if not params.stream:
             return JSONResponse({"status": "success", "x_coeld": {"ignored": ignored}})
         lines = (json_line({"status": f"ignoring {name}: it has no effect"}) for name in ignored)

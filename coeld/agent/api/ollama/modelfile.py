@@ -8,16 +8,18 @@ from msgspec import Struct
 from coeld.agent.api.openai.nulls import Fields
 from coeld.agent.api.openai.request import json_object, typed
 from coeld.errors import BadRequest
-from coeld.wire.defaults import OWN_PARAMETERS, PARAMETERS, Defaults
+from coeld.wire.defaults import NO_EFFECT, OWN_PARAMETERS, PARAMETERS, Defaults
 
 NO_UPLOADS: Final = (
     "Model files and LoRA adapters cannot be uploaded. Merge an adapter into its base model, "
     "install the result on a device with `coeld model add PATH`, and name that model in FROM."
 )
-OWN_TEMPLATE: Final = "Prompts are rendered with the model's own chat template: leave it out."
+CHAT_TEMPLATE: Final = "{{ .System }}{{ .Tools }}{{ .Prompt }}"
+INSERT_TEMPLATE: Final = CHAT_TEMPLATE + "{{ .Suffix }}"
+NEUTRAL_TEMPLATES: Final = ("", "{{ .Prompt }}", CHAT_TEMPLATE, INSERT_TEMPLATE)
+"""These stand for the model's own format: in the /api/show of Ollama, and in that of coeld."""
 REFUSED: Final = {
     **dict.fromkeys(("files", "adapters", "draft_files"), NO_UPLOADS),
-    **dict.fromkeys(("template", "renderer", "parser"), OWN_TEMPLATE),
     **dict.fromkeys(
         ("quantize", "quantization", "draft_quantize"),
         "An alias shares its model's weights: use `coeld model add SOURCE --bits 4 --name NAME`.",
@@ -37,6 +39,9 @@ class CreateBody(Struct, rename={"source": "from"}):
     system: str = ""
     messages: list[Fields] = []
     parameters: Fields = {}
+    template: str = ""
+    renderer: str = ""
+    parser: str = ""
     license: str | list[str] = ""
     stream: bool = True
 
@@ -45,6 +50,12 @@ class CreateBody(Struct, rename={"source": "from"}):
         texts = {"system": self.system, "messages": self.messages}
         return self.parameters | {name: value for name, value in texts.items() if value}
 
+    def ignored(self) -> list[str]:
+        """Return the names of the given parameters and fields that have no effect."""
+        fields = "template", "renderer", "parser", "license"
+        given = [name for name in fields if getattr(self, name)]
+        return sorted(NO_EFFECT & self.parameters.keys()) + given
+
 
 def read_create(body: bytes) -> CreateBody:
     """Raises BadRequest."""
@@ -52,7 +63,18 @@ def read_create(body: bytes) -> CreateBody:
     for name, advice in REFUSED.items():
         if fields.get(name):
             raise BadRequest(f"{name} is not supported. {advice}", name)
-    return typed(fields, CreateBody)
+    params = typed(fields, CreateBody)
+    if _without_spaces(params.template) not in map(_without_spaces, NEUTRAL_TEMPLATES):
+        raise BadRequest(
+            "template is not supported. Prompts are rendered with the model's own chat template: "
+            "leave it out.",
+            "template",
+        )
+    return params
+
+
+def _without_spaces(text: str) -> str:
+    return text.strip().replace(" ", "")
 
 
 def parameters_text(defaults: Defaults) -> str:

@@ -1,6 +1,7 @@
 """Answers Ollama's discovery requests: which models there are, and what they can do."""
 
 from datetime import UTC, datetime, timedelta
+from hashlib import sha256
 from typing import Any, Final
 
 from msgspec import Struct
@@ -12,7 +13,12 @@ from starlette.routing import Route
 from coeld import __version__
 from coeld.agent.api.answering import body_of
 from coeld.agent.api.names_in_use import NamesInUse
-from coeld.agent.api.ollama.modelfile import modelfile_text, parameters_text
+from coeld.agent.api.ollama.modelfile import (
+    CHAT_TEMPLATE,
+    INSERT_TEMPLATE,
+    modelfile_text,
+    parameters_text,
+)
 from coeld.agent.api.openai.request import read
 from coeld.agent.api.server.gate import ANONYMOUS
 from coeld.agent.catalogue.models import Models
@@ -53,6 +59,7 @@ class Discovery:
         details = _details(request, model, self._context_tokens(model.name, model))
         public: dict[str, Any] = {"name": name, "model": name, "details": details}
         public["capabilities"] = _capabilities(model)
+        public["digest"] = sha256(name.encode()).hexdigest()  # `ollama list` crashes without one
         size = model.trunk_bytes + model.lots_bytes or model.disk_bytes
         facts = {"modified_at": self._began, "size": size, "digest": model.release.model}
         return public | _private(request, **facts)
@@ -153,8 +160,7 @@ def _template(model: Installed) -> str:
     search it for `.Tools` and `.Suffix`; prompts are rendered with the model's own template."""
     if model.kind != "chat":
         return ""
-    suffix = "{{ .Suffix }}" if model.can_insert else ""
-    return "{{ .System }}{{ .Tools }}{{ .Prompt }}" + suffix
+    return INSERT_TEMPLATE if model.can_insert else CHAT_TEMPLATE
 
 
 def name_in(body: bytes) -> str:

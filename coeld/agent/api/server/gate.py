@@ -58,6 +58,9 @@ OWNER_KEY_NEEDED: Final = (
     "Adding a device or a phone needs an owner key. `coeld key add NAME --owner`, on the device "
     "that is asked, prints one."
 )
+OLLAMA_AGENT: Final = "ollama/"
+"""Ollama's command has this User-Agent, and its Python and JavaScript libraries do not. It hides
+the text of a 401, and asks the user to sign in to ollama.com."""
 GET_KEY: Final = "`coeld key add NAME`, on any member, prints one to send as API key."
 
 
@@ -129,6 +132,9 @@ class Gate:
                 await asyncio.sleep(WRONG_KEY_S)
                 unknown = f"this key is not known here, or was removed. {GET_KEY}"
                 return _refuse(401, self._keys.lockout or unknown)
+            agent = headers.get("user-agent", "")
+            if agent.startswith(OLLAMA_AGENT) and scope["path"].startswith("/api/"):
+                return _refuse(403, _ollama_advice(scope))
             text = "other machines, containers and requests through a proxy need a key."
             return _refuse(401, f"{text} {GET_KEY}")
         if error := self._host_or_origin_error(headers, _names(scope)):
@@ -172,6 +178,14 @@ def _names(scope: Scope) -> frozenset[str]:
     """Return this machine's names, including the address at which the request arrived."""
     address, port = scope.get("server") or ("", None)
     return NAMES if port is None else NAMES | {unmapped(address)}
+
+
+def _ollama_advice(scope: Scope) -> str:
+    port = (scope.get("server") or ("", None))[1] or "PORT"
+    return (
+        "other machines need a key, which the ollama command cannot send. Run it on the device, or "
+        f"open a tunnel with `ssh -N -L 11434:127.0.0.1:{port} USER@DEVICE` and unset OLLAMA_HOST."
+    )
 
 
 def _keys_in(headers: Headers) -> list[str]:
