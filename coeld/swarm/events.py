@@ -171,6 +171,18 @@ class Answered(SlotEvent, frozen=True):
     """`MeasuredDecode` explains these two."""
 
 
+class AnswersRunning(SlotEvent, frozen=True):
+    """The number of answers that this device coordinates has changed. Queued ones count too."""
+
+    count: int
+
+
+class StoreChecked(SlotEvent, frozen=True):
+    """The store has been searched for the weights of the open model."""
+
+    is_complete: bool
+
+
 class BackendChosen(SlotEvent, frozen=True):
     memory_factor: float
     """The model's experts take this many times their stored size on this device."""

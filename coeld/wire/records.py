@@ -54,6 +54,9 @@ from coeld.wire.workload import NO_REQUESTS, MeasuredDecode, PeriodTotals, Rates
 
 VERSION: Final = 17
 """Every release since 0.5.0 speaks this version, and devices that speak it work together."""
+LEVEL: Final = 1
+"""Counts the compatible changes of behaviour that other members must know of. 0.5.0 has level 0.
+From level 1, a device takes part in rounds of up to 64 devices, and prices layouts for them."""
 
 MESSAGE_BYTES_MAX: Final = 256 * 1024
 """External brokers may refuse larger messages."""
@@ -187,6 +190,10 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     """It reads experts from disk because they exceed its memory. Both are only displayed."""
     computes_nan: bool = False
     """Several devices have computed NaN for the last request that this one has received."""
+    burst_requests: Counter = 0
+    """It has been coordinating so many requests at once; see coeld.swarm.deployment.bursts."""
+    is_burst_replica: bool = False
+    """It has no part in the layout, and answers alone during a burst once it serves all lots."""
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""
@@ -213,6 +220,8 @@ class ModelRecord(Struct, frozen=True, array_like=True):
             self.pruning.schedules,
             self.graces,
             self.late,
+            self.burst_requests,
+            self.is_burst_replica,
         )
 
 
@@ -320,6 +329,10 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     relapse_record: RelapseRecord | None = None
     lacks_kv_memory: bool = False
     """Memory is so short that its KV cache has no room for an ordinary prompt. Only displayed."""
+    level: Counter = 0
+    """This is the LEVEL of its release."""
+    requests_per_stage: bool = False
+    """Its `requests_max` applies to each stage of a route, because the owner has set no limit."""
 
     @property
     def relapses(self) -> RelapseRecord:

@@ -21,6 +21,7 @@ from coeld.sizing.lot_sets import LotForm
 from coeld.store.store import Store
 from coeld.swarm.events import (
     Admit,
+    AnswersRunning,
     BackendChosen,
     Drained,
     DropLots,
@@ -72,6 +73,7 @@ class ModelClient:
         self.store, self._emit_to_node = store, emit
         self._reserved: set[int] = set()
         """These requests are admitted and may still send something to the engine."""
+        self._answers = 0
         self._address: tuple[str, int] | None = None
         """The engine listens here; it is None while no engine runs."""
         self.name = ""
@@ -121,6 +123,7 @@ class ModelClient:
         self._require_model()
         began_s = time.monotonic()
         tally = AnswerTally(is_timed=not (ask.relayed and ask.relayed.tokens))
+        self._count_answers(1)
         try:
             with self.requests.start(commands.Generate(self.index, new_id(), ask)) as output:
                 while True:
@@ -133,9 +136,15 @@ class ModelClient:
                         break
                     yield event
         finally:
+            self._count_answers(-1)
             if answered := tally.result(time.monotonic() - began_s):
                 self.emit(answered)
         yield event
+
+    def _count_answers(self, change: int) -> None:
+        before, self._answers = self._answers, self._answers + change
+        if max(before, self._answers) > 1:  # a lone request does not wake the node
+            self.emit(AnswersRunning(self._answers))
 
     async def embed(
         self,

@@ -97,7 +97,7 @@ def test_a_beat_at_rest_is_smaller_than_a_single_packet_by_far() -> None:
 
 def test_a_record_with_everything_in_it_takes_half_a_kilobyte() -> None:
     assert len(RECORD.data) < 500
-    assert len(DeviceRecord(A, 1, 1).data) < 80
+    assert len(DeviceRecord(A, 1, 1).data) < 100
 
 
 def largest(number: int) -> DeviceRecord:
