@@ -1,4 +1,4 @@
-"""Runs asyncio code on the clock of a simulated world, as processes that can stall and die."""
+"""Runs asyncio code on the clock of a simulated world, as processes that stall, sleep and die."""
 
 import asyncio
 import contextvars
@@ -24,6 +24,8 @@ class Process:
         self._context = contextvars.Context()
         self._context.run(OWNER.set, self)
         self.is_alive = True
+        self.suspended_s = 0.0
+        """Its clock is this far behind the world's."""
 
     @property
     def runs(self) -> bool:
@@ -49,7 +51,12 @@ class Process:
 
     def stall(self, for_s: float) -> None:
         self._stalls += 1
-        asyncio.get_running_loop().call_later(for_s, self._resume, context=contextvars.Context())
+        contextvars.Context().run(asyncio.get_running_loop().call_later, for_s, self._resume)
+
+    def suspend(self, for_s: float) -> None:
+        """Stall, and leave that time out of the loop's clock and timers for this process."""
+        self.stall(for_s)
+        self.suspended_s += for_s
 
     def kill(self) -> None:
         self.is_alive = False
@@ -84,7 +91,26 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         super().__init__(_WorldSelector(world))
 
     def time(self) -> float:
-        return self._world.now
+        """Return the time on the clock of the process that asks, if any."""
+        owner = OWNER.get(None)
+        return self._world.now - (owner.suspended_s if owner else 0.0)
+
+    def call_at(
+        self, when: float, callback: Any, *arguments: Any, context: Any = None
+    ) -> asyncio.TimerHandle:
+        """A process's timer fires later by the time for which the process is suspended."""
+        schedule = partial(super().call_at, context=context)
+        if (owner := OWNER.get(None)) is None:
+            return schedule(when, callback, *arguments)
+
+        def fire(suspended_s: float) -> None:
+            if suspended_s != owner.suspended_s:
+                schedule(when + owner.suspended_s, fire, owner.suspended_s)
+            elif not handle.cancelled():
+                callback(*arguments)
+
+        handle = schedule(when + owner.suspended_s, fire, owner.suspended_s)
+        return handle
 
     def call_soon(self, callback: Any, *arguments: Any, context: Any = None) -> asyncio.Handle:
         """Every step of a task passes through here, also after a timer."""

@@ -91,6 +91,8 @@ class SimDevice:
     ahead_s: float = 0.0
     """Its clock showed this at time 0."""
     stalls: SimStalls | None = None
+    resumes_at: float = 0.0
+    """It is suspended until this time."""
 
     @property
     def warm(self) -> LotSet:

@@ -1,11 +1,11 @@
 """Simulates many nodes with one heap of future events, a virtual clock and a seed. Pure.
 
 The network delays, loses, repeats and reorders; devices crash with or without their neighbours
-noticing, stall as if all their cores were busy, and have clocks that run at their own pace; engines
-load at the speed of a disk. Links work as in the embedded topology: a device hears those whose
-broker it listens to, whoever is listened to listens back, and shells restore links by themselves.
-Every message is encoded, for its size. The same seed gives the same trace, which is kept as one
-sha256.
+noticing, stall as if all their cores were busy, are suspended, and have clocks that run at their
+own pace; engines load at the speed of a disk. Links work as in the embedded topology: a device
+hears those whose broker it listens to, whoever is listened to listens back, and shells restore
+links by themselves. Every message is encoded, for its size. The same seed gives the same trace,
+which is kept as one sha256.
 """
 
 import hashlib
@@ -133,7 +133,7 @@ class World:
         """Kill everything on a device. If `noticed`, its links are reset; otherwise it goes
         dark."""
         assert device.node is not None
-        device.node = None
+        device.node, device.resumes_at = None, 0.0
         self._empty(device)
         for broker, listeners in self._listeners.items():
             linked = device.id in listeners or (broker in self._listeners[device.id])
@@ -141,6 +141,13 @@ class World:
                 lost = NeighbourLost(device.id)
                 self.after(LINK_S, self.feed, self.devices[broker], lost)
             listeners.pop(device.id, None)
+
+    def suspend(self, device: SimDevice, for_s: float) -> None:
+        """Suspend a running device to memory. Messages to it are lost, and its monotonic clock
+        does not count the time, as on Linux."""
+        assert device.resumes_at <= self.now
+        device.resumes_at = self.now + for_s
+        device.ahead_s -= for_s * device.pace
 
     def split(self, groups: Iterable[Iterable[SimDevice]], mute: Iterable[SimDevice] = ()) -> None:
         """Cut the network into islands, and mute some devices; `split([])` heals it."""
@@ -166,9 +173,12 @@ class World:
         heapq.heappush(self._heap, (self.now + delay_s, self._count, action, arguments))
 
     def feed(self, device: SimDevice, event: Event) -> None:
-        """Deliver an event. A stalled device gets it as soon as it runs again."""
+        """Deliver an event. A stalled or suspended device gets it as soon as it runs again."""
         node = device.node
         if node is None:
+            return
+        if self.now < device.resumes_at:
+            self.after(device.resumes_at - self.now, self._feed_life, device, device.life, event)
             return
         if device.stalls is not None:
             wait_s = self._stalled_s(device.stalls)
@@ -250,6 +260,8 @@ class World:
             self.feed(to, event)
 
     def _reaches(self, sender: NodeId, to: NodeId) -> bool:
+        if self.now < self.devices[sender].resumes_at or self.now < self.devices[to].resumes_at:
+            return False
         return sender not in self._mute and self._split.get(sender, 0) == self._split.get(to, 0)
 
     # ---- links -----------------------------------------------------------------------------
