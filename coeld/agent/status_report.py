@@ -16,7 +16,8 @@ from coeld.agent.assembly import Parts
 from coeld.agent.catalogue.target_choice import fallback_status
 from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.support.time_left import TimeLeft
-from coeld.diagnosis.verdict import decide, incompatible
+from coeld.diagnosis.devices import describe_devices, incompatible
+from coeld.diagnosis.verdict import decide
 from coeld.swarm.node_status import token_time
 from coeld.wire.ipc.kernels import KernelTable
 from coeld.wire.ipc.stats import EngineStats, RequestCounts
@@ -24,6 +25,7 @@ from coeld.wire.status import (
     AgentStatus,
     DaemonStatus,
     EngineStatus,
+    FallbackStatus,
     HealthStatus,
     LinkStatus,
     SoftwareVersions,
@@ -54,7 +56,7 @@ class StatusReporter:
             versions=SoftwareVersions(coeld=__version__, python=platform.python_version()),
             node=parts.node.status(shown.index),
             models=models,
-            fallbacks=fallback_status(parts.node.residency, parts.models.fallbacks_used),
+            fallbacks=self._fallbacks(),
             installs=installs(
                 parts.node.perception.present(),
                 parts.installer.latest,
@@ -76,11 +78,18 @@ class StatusReporter:
             agent=self._agent(shown),
         )
         parts.members.hide_former_members(status)
+        status.devices = describe_devices(status)
         verdict = self._time_left[shown.index].add_to(decide(status, time.time()), self._clock())
         if parts.mdns:  # the verdict log asks for the status whenever it may have changed
             parts.mdns.observe(verdict.state, status.network, bool(incompatible(status)))
         status.verdict = verdict
         return status
+
+    def _fallbacks(self) -> list[FallbackStatus]:
+        parts = self._parts
+        labels = {alias.name: alias.label for alias in parts.models.alias_entries()}
+        rows = fallback_status(parts.node.residency, parts.models.fallbacks_used)
+        return [structs.replace(row, label=labels.get(row.name, "")) for row in rows]
 
     def _engine(self, shown: ModelClient, stats: EngineStats | None) -> EngineStatus:
         parts = self._parts
@@ -110,6 +119,7 @@ class StatusReporter:
             model_source=parts.models.library.source_of(shown.name or parts.models.default),
             budget_is_measured=parts.config.memory.budget_mb == 0,
             spans=parts.config.swarm.spans,
+            kv_copies_on_disk=parts.config.engine.kv_copies_on_disk,
             state_dir=str(device.where.state_dir),
             store_dir=str(device.where.store_dir),
             store_listed=parts.models.is_listed,

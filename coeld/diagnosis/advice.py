@@ -15,9 +15,12 @@ BROKEN_MODEL: Final = (
     "Its file was converted badly, or it overflows on some prompts. Install it from another file, "
     "or with more bits."
 )
+BEHIND_A_ROUTER: Final = (
+    "If it is in a container or behind a router, publish that port and announce the outside "
+    "address, as docs/networking.md describes."
+)
 ONE_WAY: Final = (
-    "Let this device's firewall pass network.mqtt_port (1884/tcp). If it is in a container or "
-    "behind a router, publish that port and name the outside address in network.announce."
+    f"Let this device's firewall pass the swarm's TCP port (1884 by default). {BEHIND_A_ROUTER}"
 )
 OPENERS: Final = "a", "cannot", "installing", "no", "the", "this"
 
@@ -43,24 +46,25 @@ def has_other_key(path: PathStatus) -> bool:
     return path.address is None and any(each.error == OTHER_KEY for each in path.tried)
 
 
+def is_refused(path: PathStatus) -> bool:
+    """Return whether the device's machine is on, and nothing listens at its port."""
+    return any(each.error == REFUSED for each in path.tried)
+
+
 def remedy(path: PathStatus) -> str:
-    errors = {each.error for each in path.tried}
-    name = path.name or path.node
+    """Advise on an unreachable device. Only the verdict knows enough to advise a removal."""
     if has_other_key(path):
         return f"It has another key. {REJOIN}"
     ports = sorted({each.address.rpartition(":")[2] for each in path.tried})
     firewall = f"firewall pass TCP port {' or '.join(ports)}"
     if path.reaches_us:
-        return (
-            f"Let its {firewall}. If it is in a container or behind a router, publish that port "
-            "and name the outside address in its network.announce."
-        )
-    if REFUSED in errors:
+        return f"Let its {firewall}. {BEHIND_A_ROUTER}"
+    if is_refused(path):
         return (
             "Start coeld there: the machine is on. Only if coeld runs already, let its "
             f"{firewall}, or publish that port of its container."
         )
     return (
         "Switch it on. Only if it is on already, connect both devices to one network or VPN, and "
-        f"let its {firewall}. If it is gone for good: coeld remove {name} --gone"
+        f"let its {firewall}."
     )

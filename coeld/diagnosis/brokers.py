@@ -1,12 +1,10 @@
 """Recognizes when `swarm.brokers_only` keeps the members of a swarm apart. No I/O."""
 
-from collections.abc import Sequence
 from typing import Final
 
 from coeld.diagnosis.advice import as_sentence
 from coeld.settings.network import joined_address
 from coeld.wire.status import DaemonStatus, State, Verdict
-from coeld.wire.status_network import KnownMember
 
 REMOVE: Final = "remove `brokers_only = true` from the settings"
 
@@ -26,10 +24,13 @@ def without_broker(status: DaemonStatus, state: State) -> Verdict | None:
     )
 
 
-def unshared_broker_advice(status: DaemonStatus, missing: Sequence[KnownMember]) -> str:
-    """Return advice if a missing member has answered on its port lately, but does not gossip."""
-    reachable = {path.node for path in status.network.paths if path.address}
-    if not any(one.node in reachable for one in missing):
+def unshared_broker_advice(status: DaemonStatus) -> str:
+    """Return further advice on a member whose port is open but whose gossip does not arrive. That
+    is "" unless this device depends on brokers, or knows a broker that it cannot use."""
+    if status.bus.topology == "external":
+        where = "here"
+    elif any(link.external and not link.up for link in status.bus.links):
+        where = "there"
+    else:
         return ""
-    where = "here" if status.bus.topology == "external" else "there"
-    return f"{REMOVE} {where}, or give all devices the same swarm.brokers"
+    return f"If it runs well, {REMOVE} {where}, or give all devices the same swarm.brokers."

@@ -7,12 +7,15 @@ from typing import Final
 from msgspec import structs
 
 from coeld import __version__
-from coeld.diagnosis.advice import ONE_WAY, has_other_key, remedy, tried
-from coeld.diagnosis.verdict import UNLOADED, UPDATE_HERE, incompatible, other_versions
+from coeld.diagnosis.absence import OWN_NETWORK, is_cut_off
+from coeld.diagnosis.advice import ONE_WAY, has_other_key, is_refused, remedy, tried
+from coeld.diagnosis.device_faults import device_faults
+from coeld.diagnosis.devices import incompatible
+from coeld.diagnosis.releases import UPDATE_HERE, mixed_releases
+from coeld.diagnosis.verdict import UNLOADED
 from coeld.settings.network import joined_address
 from coeld.wire.ipc.gpu import FAILED_STATES, GpuStatus
 from coeld.wire.status import Check, DaemonStatus, EngineStatus, Verdict
-from coeld.wire.status_faults import device_faults
 from coeld.wire.status_host import (
     REMEDIES,
     TOO_HOT,
@@ -22,7 +25,6 @@ from coeld.wire.status_host import (
     throttle_causes,
 )
 from coeld.wire.status_network import OtherSwarm, PathStatus
-from coeld.wire.status_node import MemberStatus
 
 PRESSED_PERCENT: Final = 10
 """From here on the budget shrinks as well (coeld.swarm.perception.thresholds)."""
@@ -63,11 +65,10 @@ def _update_here(status: DaemonStatus) -> str:
 
 
 def versions(status: DaemonStatus) -> Iterator[Check]:
-    """List the builds of coeld, if the running devices have more than one."""
-    if others := other_versions(status):
-        found = [f"{one.name} has {one.coeld_version or '0.1.0'}" for one in others]
-        own = f"this device has {status.versions.coeld}"
-        yield Check("versions", f"differ: {', '.join([own, *found])}")
+    """List the releases of coeld, if the running devices have more than one. Compatible releases
+    get no advice, because nothing is wrong."""
+    if mixed := mixed_releases(status):
+        yield Check("versions", f"differ: {mixed}. They work together; upgrade when convenient")
     older = {one.node for one in status.bus.older}
     for one in incompatible(status):
         age = "an older" if one.node in older else "a newer"
@@ -112,7 +113,7 @@ def machine(sensors: SensorsStatus, gpu: GpuStatus | None = None) -> Iterator[Ch
     advice = ""
     if memory.pressure_percent >= PRESSED_PERCENT:
         found += f", programs wait for it {memory.pressure_percent} % of the time"
-        advice = "Memory is short: stop other programs, or lower memory.budget_mb."
+        advice = "Memory is short: stop other programs, or choose a smaller model."
     if not memory.pressure_known:
         found += ", pressure unknown (needs a kernel with PSI, booted with psi=1)"
     yield Check("memory", found, advice)
@@ -196,7 +197,7 @@ def network(status: DaemonStatus) -> Iterator[Check]:
     members = {each.node for each in reach.members}
     # If a member has another key, the verdict says what to do.
     paths = (p for p in reach.paths if not (has_other_key(p) and p.node in members))
-    yield from _paths(paths, status.node.members)
+    yield from _paths(paths, status)
     covered = {each.address for path in reach.paths for each in path.tried}
     for link in bus.links:
         what = "broker" if link.external else "neighbour"
@@ -223,12 +224,14 @@ def _other_swarms(apart: Iterable[OtherSwarm], has_key: bool) -> Iterator[Check]
         yield Check("neighbour", f"{one.host} is in another swarm, {one.swarm!r}. {how}")
 
 
-def _paths(paths: Iterable[PathStatus], members: Iterable[MemberStatus]) -> Iterator[Check]:
+def _paths(paths: Iterable[PathStatus], status: DaemonStatus) -> Iterator[Check]:
     """Name the devices that this one cannot reach, and those that cannot reach it."""
-    stopped = [member.node for member in members if member.status == "left"]
+    stopped = [member.node for member in status.node.members if member.status == "left"]
+    cut_off = is_cut_off(status)
     for path in paths:
         name = path.name or path.node
         if path.address is None and path.node not in stopped:
-            yield Check("device", f"{name} cannot be reached ({tried(path)})", remedy(path))
+            advice = OWN_NETWORK if cut_off and not is_refused(path) else remedy(path)
+            yield Check("device", f"{name} cannot be reached ({tried(path)})", advice)
         elif path.address and path.reaches_us is False:
             yield Check("device", f"{name} answers, but cannot reach this device", ONE_WAY)

@@ -14,5 +14,5 @@ def lost_models(status: DaemonStatus) -> Iterator[str]:
     if lost := sorted(one.name for one in status.models if one.missing_bytes or not one.devices):
         yield f"The running devices cannot serve {listed(lost)}."
     for alias in status.fallbacks:
-        if alias.answering != alias.targets[0]:
-            yield f"{alias.name} falls back from {alias.targets[0]} to {alias.answering}."
+        if alias.has_fallen_back:
+            yield f"{alias.shown_name} falls back from {alias.targets[0]} to {alias.answering}."

@@ -75,8 +75,8 @@ def table_at_risk(demand: ModelDemand | None, present: Sequence[Offer]) -> str:
         return ""
     return (
         f"{_size(single, lacking[0][1])} of the embedding table is on one device only, and answers"
-        " stop if that fails. Free disk space or raise device.disk_mb on"
-        f" {_names([offer for offer, _ in lacking])}"
+        " stop if that fails. Free disk space on"
+        f" {_names([offer for offer, _ in lacking])}, or raise the store's size limit if it has one"
     )
 
 
@@ -106,7 +106,8 @@ def _budgets(demand: ModelDemand, with_model: Iterable[Offer]) -> Iterator[str]:
             yield (
                 f"{_names([offer])} may use {offer.budget_bytes / 1e6:.0f} MB of memory,"
                 f" but {demand.name} takes {demand.trunk_bytes / 1e6:.0f} MB on every device that"
-                " answers: it holds no experts. Raise memory.budget_mb there, or free memory"
+                " answers: it holds no experts. Free memory there, or raise its budget if it has"
+                " a fixed one"
             )
 
 

@@ -20,6 +20,10 @@ from coeld.wire.status_network import BusStatus, NetworkStatus, SharedNameStatus
 from coeld.wire.status_node import NodeStatus, TokenTimeStatus
 
 State = Literal["ready", "starting", "degraded", "unavailable"]
+DeviceState = Literal[
+    "active", "answers alone", "standby", "idle", "starting", "loading", "lacks memory", "paused",
+    "failing", "silent", "away", "incompatible",
+]  # fmt: skip
 
 
 class Verdict(Struct, frozen=True):
@@ -63,6 +67,24 @@ class SoftwareVersions(Struct):
     python: str
 
 
+class DeviceStatus(Struct, frozen=True):
+    """Holds what every display shows of a device; see coeld.diagnosis.devices."""
+
+    node: NodeId
+    name: str
+    """It ends with digits of the id if the device's own name is ambiguous."""
+    state: str
+    """This is a `DeviceState`. It is not validated, because later releases may add states."""
+    coeld_version: str = ""
+    last_seen: int | None = None
+    """This is a Unix time. It is known only for a member that is away."""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it runs as a part of this swarm."""
+        return self.state not in ("away", "incompatible")
+
+
 class ModelStatus(Struct, kw_only=True):
     """Describes a model that some device has installed."""
 
@@ -92,9 +114,19 @@ class FallbackStatus(Struct):
     reason: str
     fallback_answers: int = 0
     """A fallback has answered so many requests to this device."""
+    label: str = ""
+    """The owner has given the alias this name, if that differs from its key `name`."""
+
+    @property
+    def shown_name(self) -> str:
+        return self.label or self.name
+
+    @property
+    def has_fallen_back(self) -> bool:
+        return self.answering != self.targets[0]
 
     def sentence(self) -> str:
-        return f"{self.name} is answered by {self.answering}: {self.reason}."
+        return f"{self.shown_name} is answered by {self.answering}: {self.reason}."
 
 
 class InstallStatus(Struct):
@@ -205,6 +237,7 @@ class AgentStatus(Struct, kw_only=True):
     model_source: str = ""
     budget_is_measured: bool
     spans: bool
+    kv_copies_on_disk: bool = True
     state_dir: str
     store_dir: str
     store_listed: bool = True
@@ -217,6 +250,8 @@ class DaemonStatus(Struct, kw_only=True):
 
     versions: SoftwareVersions
     node: NodeStatus
+    devices: list[DeviceStatus] = []
+    """Commands derive this anew from the other sections, because older daemons lack it."""
     models: list[ModelStatus] = []
     fallbacks: list[FallbackStatus] = []
     installs: list[InstallStatus] = []
@@ -235,6 +270,11 @@ class DaemonStatus(Struct, kw_only=True):
     api: dict[str, int] = {}
     """Counts the requests, in all and by outcome."""
     advice: list[Check] = []
+
+    @property
+    def model_name(self) -> str:
+        """Name the described model as the subject of a sentence."""
+        return self.node.model.name if self.node.model else self.agent.default_model or "The model"
 
     def to_json(self) -> dict[str, Any]:
         found: dict[str, Any] = msgspec.to_builtins(self)

@@ -58,7 +58,7 @@ def test_a_spinning_coordinator_is_replaced_and_then_named_for_dying(group) -> N
     assert (chat.text, faulty.name in chat.details["devices"]) == (expected, False)
     assert restarts([entry, third]) == [0, 0]
     assert f"{faulty.name} failing" in shown(entry, "status")
-    assert "lower memory.budget_mb" in shown(faulty, "doctor")
+    assert "memory ran out, end other programs" in shown(faulty, "doctor")
 
     faulty.fault("die", False)
     faulty.stop()

@@ -95,7 +95,7 @@ def test_one_device_that_is_too_small_for_the_model(tmp_path, third) -> None:
         device.start().wait()
         status, body = until(lambda: (got := ask(device))[0] == 503 and got)
         body = until(lambda: (got := ask(device)[1]["error"]).get("missing_bytes") and got)
-        assert "bytes of memory are missing" in body["message"]
+        assert "MB of memory are missing" in body["message"]
         assert status == 503
 
 

@@ -5,6 +5,7 @@ from typing import Any
 
 from msgspec import convert, inspect, to_builtins
 
+from coeld.diagnosis.devices import describe_devices
 from coeld.diagnosis.verdict import decide
 from coeld.wire.status import DaemonStatus
 
@@ -112,8 +113,9 @@ def swarm(*members: dict[str, Any], tokens: int = 0) -> dict[str, Any]:
 
 
 def judged(status: dict[str, Any], now: float = 0.0) -> dict[str, Any]:
-    """Add the verdict, as the daemon does."""
-    return status | {"verdict": to_builtins(decide(typed(status), now))}
+    """Add the verdict and the list of devices, as the daemon does."""
+    whole = typed(status)
+    return status | to_builtins({"verdict": decide(whole, now), "devices": describe_devices(whole)})
 
 
 def path_to(device: dict[str, Any], error: str | None = None, **fields: Any) -> dict[str, Any]:

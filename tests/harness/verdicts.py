@@ -2,11 +2,12 @@
 
 import copy
 import time
+from functools import reduce
+from operator import getitem
 from typing import Any
 
-from coeld.diagnosis.verdict import decide
-from coeld.wire.status import Verdict
-from tests.harness.swarm_status import member, swarm, typed
+from coeld.wire.status import DaemonStatus, Verdict
+from tests.harness.swarm_status import judged, member, swarm, typed
 
 NOW = time.mktime((2026, 3, 14, 22, 0, 0, 0, 0, -1))
 KITCHEN, ATTIC, GARAGE = (member(n, name=s) for n, s in enumerate(("kitchen", "attic", "garage")))
@@ -20,7 +21,11 @@ def seen(device: dict[str, Any], ago_s: int = 34 * 60) -> dict[str, Any]:
 
 
 def verdict_of(changes: dict[str, Any]) -> Verdict:
-    """Judge garage's status in a healthy swarm of three, after setting these dotted keys."""
+    return status_of(changes).verdict
+
+
+def status_of(changes: dict[str, Any]) -> DaemonStatus:
+    """Return garage's status in a healthy swarm of three, after setting these dotted keys."""
     status = copy.deepcopy(swarm(KITCHEN, ATTIC, GARAGE))
     status["network"] |= {"encrypted": True, "members": [seen(KITCHEN), seen(ATTIC)]}
     for dotted, value in changes.items():
@@ -28,6 +33,8 @@ def verdict_of(changes: dict[str, Any]) -> Verdict:
         section = status
         for parent in parents:
             section = section[parent]
-        assert key in section or key in ("avoided", "blocked_by")
         section[key] = value
-    return decide(typed(status), NOW)
+    whole = typed(judged(status, NOW))
+    for dotted in changes:  # a mistyped key raises KeyError
+        reduce(getitem, dotted.split("."), whole.to_json())
+    return whole

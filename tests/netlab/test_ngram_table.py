@@ -93,7 +93,7 @@ def test_two_small_disks_outlive_the_importer_with_the_same_text(tmp_path, manif
 def test_a_disk_too_small_for_a_second_copy_is_named_and_so_is_the_loss(tmp_path, manifest) -> None:
     with Lab(["device-1", "device-2"], PROFILES["lan"]) as lab:
         importer, small = devices = start(lab, tmp_path, manifest, 0.3)
-        until(lambda: "raise device.disk_mb on device-2" in verdict(importer), within_s=PATIENCE_S)
+        until(lambda: "Free disk space on device-2" in verdict(importer), within_s=PATIENCE_S)
         undisturbed = sampled_answer(importer)
         assert sampled_answer(small) == undisturbed
         importer.kill()

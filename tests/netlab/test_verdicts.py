@@ -24,7 +24,7 @@ CUT = r"degraded: This device cannot reach device-3 directly\.", "See which addr
 VERDICTS = {
     "kill": AWAY,
     "kill agent": AWAY,
-    "freeze": AWAY,
+    "freeze": (AWAY[0], "The port of device-3 is open"),
     "isolate": AWAY,
     "cut": CUT,
     "mute": CUT,

@@ -59,7 +59,8 @@ def select(
         raise BadRequest(
             f"removing {wanted!r} replaces the swarm's key, which also locks out the members that "
             f"are away: {', '.join(map(_described, locked_out))}. They would have to join again. "
-            "Start them first, or confirm with --yes.",
+            "Start them first, and check this device's network. The command asks for confirmation "
+            "when it runs in a terminal.",
             code="lockout",
         )
     return removed, locked_out

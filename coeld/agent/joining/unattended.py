@@ -14,7 +14,7 @@ from typing import Final
 from coeld import state_files
 from coeld.agent.joining.state import SwarmState
 from coeld.agent.shared_state.replica import Replica
-from coeld.diagnosis.verdict import SEARCHING
+from coeld.diagnosis.absence import SEARCHING
 from coeld.errors import BadRequest, ModelError
 from coeld.host.disk_threads import import_in_thread
 from coeld.settings.network import SwarmSettings

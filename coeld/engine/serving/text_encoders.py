@@ -20,7 +20,7 @@ from coeld.engine.serving.replies import Replies, Reply
 from coeld.errors import NotCovered
 from coeld.host.memory import read_memory
 from coeld.store.encoders import EncoderManifest, Encoders
-from coeld.store.store import Store
+from coeld.store.store import Store, size_text
 from coeld.wire.ipc.commands import RunEncoder
 from coeld.wire.ipc.events import SendEvent, Vector, VectorsDone
 from coeld.wire.ipc.failure import Failure
@@ -105,8 +105,8 @@ class TextEncoders:
             self._release()
         if (missing := self._missing_bytes(manifest)) > 0:
             raise NotCovered(
-                f"No device that has {name} can open it: {missing} bytes of memory are "
-                "missing. Install it on another device, or lower memory.budget_mb.",
+                f"No device that has {name} can open it: {size_text(missing)} of memory are "
+                "missing. Install it on another device, or end other programs.",
                 missing,
             )
         return manifest

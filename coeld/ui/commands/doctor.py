@@ -15,13 +15,13 @@ from msgspec import to_builtins
 
 import coeld
 from coeld import state_files
-from coeld.agent.api.monitoring.members import held_bytes
 from coeld.agent.repair.file_check import FileCheck
 from coeld.diagnosis import host_checks
 from coeld.diagnosis.checks import RESTART, WAIT, checks, is_alone
+from coeld.diagnosis.devices import held_bytes
 from coeld.diagnosis.host_tuning import suggestions, swarm_suggestions
+from coeld.diagnosis.storage import FIRST_MODEL, READ_ONLY
 from coeld.diagnosis.system_facts import system_facts
-from coeld.diagnosis.verdict import FIRST_MODEL, READ_ONLY
 from coeld.errors import CoeldError
 from coeld.host.adapters import connected_adapters
 from coeld.host.daemon_client import get_status, post_json

@@ -7,14 +7,13 @@ from collections.abc import Iterable
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
-from coeld.agent.api.monitoring.members import held_bytes
 from coeld.diagnosis.checks import machine, network, pause, shared_name, versions
-from coeld.diagnosis.verdict import incompatible
+from coeld.diagnosis.devices import describe_devices, device_names, held_bytes
 from coeld.host.daemon_client import get_json, get_status
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
 from coeld.ui.client import add_socket_options, socket_of
-from coeld.ui.render.overview import device_state, drafts_text, overview, short_name, verdict_lines
+from coeld.ui.render.overview import drafts_text, overview, verdict_lines
 from coeld.ui.render.swarm_summary import headline
 from coeld.wire.status import DaemonStatus
 from coeld.wire.status_node import MemberStatus, OpenModelStatus
@@ -103,13 +102,13 @@ def devices(status: DaemonStatus) -> "Table":
     node, model = status.node, status.node.model
     columns = "device", "state", "memory", "speed", "load", "layers", "standby"
     table = table_of("devices", *columns)
-    foreign = {one.node for one in incompatible(status)}
+    shown = {one.node: one for one in describe_devices(status)}
     for member in node.members:
         held = _lots(node.owners.get(member.node, ()))
         primary = _lots(node.routes.primary.get(member.node, ()))
         table.add_row(
-            short_name(member, node.members) + (" *" if member.node == node.me else ""),
-            "incompatible" if member.node in foreign else device_state(member, status),
+            shown[member.node].name + (" *" if member.node == node.me else ""),
+            shown[member.node].state,
             _memory(member, model),
             f"{member.kernel_mb_per_s / 1e3:.1f} GB/s",
             f"{member.cpu_load_percent} %",
@@ -157,10 +156,10 @@ def protection(status: DaemonStatus) -> str:
 
 def takeover(status: DaemonStatus) -> str:
     """Describes how long each device would read from its disk to take over a lost share."""
-    members = status.node.members
+    names = device_names(status)
     reading = [
-        f"{short_name(member, members)} {member.takeover_s:.1f} s"
-        for member in members
+        f"{names[member.node]} {member.takeover_s:.1f} s"
+        for member in status.node.members
         if member.takeover_s
     ]
     return f"if a device fails, loading its standby takes: {', '.join(reading)}" if reading else ""
@@ -168,12 +167,12 @@ def takeover(status: DaemonStatus) -> str:
 
 def request_rates(status: DaemonStatus) -> str:
     """Returns a line with the rounded request rates of each device that gets requests."""
-    lines = []
+    lines, names = [], device_names(status)
     for member in status.node.members:
         rates = member.asked_per_min
         if rates and (rates.requests or rates.prompt_tokens or rates.tokens):
             lines.append(
-                f"{member.name or member.node}, long-term average per hour:"
+                f"{names[member.node]}, long-term average per hour:"
                 f" {60 * rates.requests:,.0f} requests, {60 * rates.prompt_tokens:,.0f}"
                 f" prompt tokens, {60 * rates.tokens:,.0f} generated"
             )
@@ -230,7 +229,7 @@ def links(status: DaemonStatus) -> "Table | None":
     """Lists the control link and the data path to each device, if there are any."""
     bus, engine = status.bus, status.engine
     measured = {link.node: link for link in engine.links}
-    names = {member.node: member.name for member in status.node.members}
+    names = device_names(status)
     adapters = {path.node: path.adapter for path in status.network.paths}
     table = table_of(
         "links", "to", "adapter", "state", "messages", "calls", "a call", "RTT p50 p99", "MB/s"

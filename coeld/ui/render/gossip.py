@@ -4,9 +4,9 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
+from coeld.diagnosis.devices import unique_name
 from coeld.ids import NodeId
 from coeld.ui.render.columns import GAP, padded, shortened, wrapped
-from coeld.ui.render.overview import short_name
 from coeld.ui.render.pace import pace_text
 from coeld.ui.render.swarm_summary import rounded_rtt, workload_text
 from coeld.ui.render.word_wrap import width
@@ -100,7 +100,7 @@ class GossipView:
         self._records |= {record.node: record for record in records}
         if any(record.name != names.get(record.node) for record in records):
             known = [*self._records.values()]
-            self._names = {each.node: shortened(short_name(each, known)) for each in known}
+            self._names = {each.node: shortened(unique_name(each, known)) for each in known}
         for record in records:
             before, now = self._said.get(record.node, {}), dict(self._topics(record))
             self._said[record.node] = now

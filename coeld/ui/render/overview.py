@@ -5,29 +5,33 @@ Four devices and one model fit in 24 lines of 80 columns.
 
 import math
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Final
 
-from coeld.agent.api.monitoring.members import held_bytes
+from coeld.diagnosis.absence import since
 from coeld.diagnosis.checks import checks, shown_verdict
-from coeld.diagnosis.verdict import Named, away, incompatible, present, since
+from coeld.diagnosis.devices import (
+    away,
+    describe_devices,
+    device_names,
+    held_bytes,
+    present,
+    primary_lots,
+)
 from coeld.host.durations import duration_text
 from coeld.ui.render.columns import COLUMNS, shortened
 from coeld.ui.render.pace import pace_text
 from coeld.ui.render.swarm_summary import workload_text
 from coeld.wire.status import OLDER_DAEMON, DaemonStatus, RequestStatus
-from coeld.wire.status_gossip import GossipedRecord
 from coeld.wire.status_node import MemberStatus
 
-ID_DIGITS_MIN: Final = 4
 REQUESTS_SHOWN: Final = 4
 LINKS: Final = {"cable": "cable", "wifi": "Wi-Fi", "tunnel": "virtual"}
 SPILL_FAULTS: Final = {
-    "full": "The disk of {} has no room for copies: free some, or lower device.disk_free_mb.",
+    "full": "The disk of {} has no room for copies: free some.",
     "failing": "The disk of {} is read-only or fails: see the log there.",
     "slow": "The disk of {} takes copies more slowly than they come.",
 }
-NO_SPILL_FAULT: Final = "Copies are still on their way, or engine.kv_copies_on_disk is off."
 NO_VERDICT: Final = "The daemon runs an older version of coeld than this command: restart it."
 
 
@@ -52,18 +56,6 @@ def verdict_lines(status: DaemonStatus) -> Iterator[str]:
     yield from _wrapped(verdict.advice, "  ")
     if verdict.command:
         yield f"    {verdict.command}"
-
-
-def short_name(device: Named | GossipedRecord, devices: Sequence[Named | GossipedRecord]) -> str:
-    """Return a device's name, with the first digits of its id if the name alone is ambiguous."""
-    name, node = device.name, device.node
-    twins = [one.node for one in devices if one.name == name and one.node != node]
-    if name and not twins:
-        return name
-    digits = ID_DIGITS_MIN
-    while any(twin[:digits] == node[:digits] for twin in twins):
-        digits += 1
-    return f"{name} {node[:digits]}".lstrip()
 
 
 def drafts_text(acceptance: float, gain: float) -> str:
@@ -98,8 +90,8 @@ def _models(status: DaemonStatus) -> Iterator[str]:
 
 
 def _offloading(status: DaemonStatus) -> str:
-    members = present(status)
-    if away(status) and (names := [short_name(one, members) for one in members if one.offloading]):
+    members, shown = present(status), device_names(status)
+    if away(status) and (names := [shown[one.node] for one in members if one.offloading]):
         return (
             "Answers are slow until all devices are back: the weights and the conversations exceed "
             f"the memory of the others, so experts are read from disk on {', '.join(names)}."
@@ -110,13 +102,14 @@ def _offloading(status: DaemonStatus) -> str:
 
 def _unprotected(status: DaemonStatus) -> str:
     """Warn if a conversation has outgrown the copies of its KV cache, here or on another member."""
-    members = present(status)
+    members, shown = present(status), device_names(status)
     faults = (
-        SPILL_FAULTS[one.spill_fault].format(short_name(one, members))
-        for one in members
-        if one.spill_fault
+        SPILL_FAULTS[one.spill_fault].format(shown[one.node]) for one in members if one.spill_fault
     )
-    advice = " ".join(faults) or NO_SPILL_FAULT
+    cause = "Copies are still on their way, or a device keeps none on disk."
+    if not status.agent.kv_copies_on_disk:
+        cause = "engine.kv_copies_on_disk is off here."
+    advice = " ".join(faults) or cause
     found = status.engine.stats.protection if status.engine.stats else None
     if found and found.lacks_copies:
         pause = f", in about {duration_text(found.recompute_s)}" if found.recompute_s else ""
@@ -124,7 +117,7 @@ def _unprotected(status: DaemonStatus) -> str:
             f"Only {found.protected_tokens:,} of the latest conversation's {found.tokens:,} tokens "
             f"have a copy. If a device fails, the rest is computed again{pause}. {advice}"
         )
-    if names := [short_name(one, members) for one in members if one.lacks_kv_copies]:
+    if names := [shown[one.node] for one in members if one.lacks_kv_copies]:
         return (
             f"A conversation on {', '.join(names)} has outgrown its copies, so a failure would "
             f"pause it for longer. {advice}"
@@ -133,14 +126,13 @@ def _unprotected(status: DaemonStatus) -> str:
 
 
 def _devices(status: DaemonStatus, now: float) -> Iterator[str]:
-    me, foreign = status.node.me, {one.node: one for one in incompatible(status)}
-    missing = [one for one in away(status) if one.node not in foreign]
-    running = [one for one in present(status) if one.node not in foreign]
-    running.sort(key=lambda one: (one.node != me, one.name))
-    everyone: list[Named] = [*running, *foreign.values(), *missing]
-    names = {one.node: shortened(short_name(one, everyone)) for one in everyone}
+    members, missing = {one.node: one for one in present(status)}, {m.node for m in away(status)}
+    devices = [d for d in describe_devices(status) if d.state != "away" or d.node in missing]
+    names = {one.node: shortened(one.name) for one in devices}
+    states = {one.node: one.state for one in devices if one.is_running}
+    running = [members[node] for node in states]
     rows = [("device", "state", "share", "memory used", "link")]
-    rows += [(names[one.node], *_device(one, status)) for one in running]
+    rows += [(names[one.node], states[one.node], *_figures(one, status)) for one in running]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     widths[0] = max(widths[0], *map(len, names.values()))
     for row in rows:
@@ -148,54 +140,27 @@ def _devices(status: DaemonStatus, now: float) -> Iterator[str]:
         line = "  ".join(f"{cell:{side}{width}}" for cell, side, width in cells).rstrip()
         # A long adapter name takes the place of the round-trip time.
         yield line if len(line) <= COLUMNS else line.rsplit(", ", 1)[0][:COLUMNS]
-    for node in foreign:
-        yield f"{names[node]:{widths[0]}}  incompatible"
-    for one in missing:
-        yield f"{names[one.node]:{widths[0]}}  away{since(one.last_seen, now)}"
+    for device in devices:
+        if not device.is_running:
+            yield f"{names[device.node]:{widths[0]}}  {device.state}{since(device.last_seen, now)}"
     for member in running:
         if text := pace_text(member):
             is_left_out = member.node in status.node.routes.left_out
             effect = " It is left out, because answers are faster without it." * is_left_out
             yield from _wrapped(f"{names[member.node]} is {text}.{effect}")
-    if any(one.serving > _primary_lots(one, status) for one in running):
+    if any(one.serving > primary_lots(one, status) for one in running):
         yield "Spare memory holds standby copies, in case a device fails."
     if len({one.name for one in running}) < len(running):
         yield "Some devices have the same name: set device.name in their agent.toml."
 
 
-def _primary_lots(member: MemberStatus, status: DaemonStatus) -> int:
-    if member.node in status.node.routes.answering_alone:
-        return status.node.routes.total
-    runs = status.node.routes.primary.get(member.node, ())
-    return sum(count for _layer, _first, count in runs)
-
-
-def device_state(member: MemberStatus, status: DaemonStatus) -> str:
-    routes, lots = status.node.routes, _primary_lots(member, status)
-    if member.status != "alive":
-        state = "silent" if member.status == "suspect" else "away"
-    elif member.untested and member.relapses > 1:
-        state = "failing"
-    elif not member.engine or member.opening:
-        state = "starting"
-    elif member.sparing:
-        state = "paused"
-    elif member.serving < lots:
-        state = "lacks memory" if routes.missing_bytes else "loading"
-    elif lots:
-        state = "answers alone" if member.node in routes.answering_alone else "active"
-    else:
-        state = "standby" if member.serving else "idle"
-    return state
-
-
-def _device(member: MemberStatus, status: DaemonStatus) -> tuple[str, str, str, str]:
-    """Return the state, share, memory and link of a running device."""
-    model, routes = status.node.model, status.node.routes
-    state, lots = device_state(member, status), _primary_lots(member, status)
-    share = f"{100 * lots / routes.total:.0f} %" if lots else "-"
-    held_mb, budget_mb = held_bytes(member, model) / 1e6, member.memory_budget_bytes / 1e6
-    return state, share, f"{held_mb:,.0f} of {budget_mb:,.0f} MB", _link(member.node, status)
+def _figures(member: MemberStatus, status: DaemonStatus) -> tuple[str, str, str]:
+    """Return the share, memory and link of a running device."""
+    lots = primary_lots(member, status)
+    share = f"{100 * lots / status.node.routes.total:.0f} %" if lots else "-"
+    held_mb = held_bytes(member, status.node.model) / 1e6
+    memory = f"{held_mb:,.0f} of {member.memory_budget_bytes / 1e6:,.0f} MB"
+    return share, memory, _link(member.node, status)
 
 
 def _link(node: str, status: DaemonStatus) -> str:

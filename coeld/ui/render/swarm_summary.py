@@ -2,8 +2,7 @@
 
 from typing import Final
 
-from coeld.agent.api.monitoring.members import name_of
-from coeld.diagnosis.verdict import incompatible
+from coeld.diagnosis.devices import device_names, incompatible
 from coeld.wire.ipc.stats import OffloadStats
 from coeld.wire.status import DaemonStatus
 from coeld.wire.status_node import OpenModelStatus, RolloutStatus, RoutesStatus, WorkloadStatus
@@ -52,9 +51,9 @@ def headline(status: DaemonStatus) -> str:
         text += f"\nrecent workload: {workload_text(routes.workload)}"
     if routes.next:
         text += f"\npreparing {routes.next}"
+    names = device_names(status)
     for device, why in engine.avoided.items():
-        name = next((name_of(m, node.members) for m in node.members if m.node == device), device)
-        text += f"\nthis device's requests avoid {name} for now: {why}"
+        text += f"\nthis device's requests avoid {names.get(device, device)} for now: {why}"
     if fetching := status.weights.fetching:
         text += f"\nfetching {fetching}"
     if routes.requantized:
@@ -72,8 +71,8 @@ def headline(status: DaemonStatus) -> str:
 
 def rollout(status: DaemonStatus) -> str:
     """Lists each device's version of the model, as long as they differ."""
-    node = status.node
-    by_device = {m.name or m.node: m.versions for m in node.members}
+    node, names = status.node, device_names(status)
+    by_device = {names[m.node]: m.versions for m in node.members}
     same = {
         name: versions
         for name, versions in by_device.items()

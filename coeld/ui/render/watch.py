@@ -12,11 +12,12 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from coeld.agent.api.monitoring.members import celsius, held_bytes, name_of
 from coeld.diagnosis.checks import checks
+from coeld.diagnosis.devices import celsius, describe_devices, held_bytes, present
 from coeld.errors import CoeldError
 from coeld.host.daemon_client import get_status
 from coeld.ids import NodeId
+from coeld.ui.render.columns import NAME_COLUMNS, shortened
 from coeld.ui.render.overview import verdict_lines
 from coeld.wire.status import DaemonStatus
 from coeld.wire.status_node import MemberStatus, OpenModelStatus
@@ -25,14 +26,22 @@ REFRESH_S: Final = 1.0
 ANSWER_S: Final = 10.0
 SHADES: Final = "·░▒▓█"
 """These show how much of some layers a device holds, from nothing to all."""
+WORKING: Final = "●", "green"
 SIGNS: Final = {
-    "alive": ("●", "green"), "suspect": ("◐", "yellow"), "dead": ("✕", "red"), "left": ("○", "dim")
-}  # fmt: skip
+    "starting": ("◐", "blue"),
+    "loading": ("◐", "blue"),
+    "paused": ("○", "yellow"),
+    "silent": ("◐", "yellow"),
+    "lacks memory": ("▲", "red"),
+    "failing": ("▲", "red"),
+    "away": ("✕", "red"),
+    "incompatible": ("≠", "red"),
+}
+"""Holds the sign and colour of each state in which a device does not work normally."""
 WARM_CELSIUS: Final = 75
 BUSY_PERCENT: Final = 70
-NAME_COLUMNS: Final = 14
-OTHER_COLUMNS: Final = NAME_COLUMNS + 32
-"""A device's line needs this many columns besides the strip of its layers."""
+OTHER_COLUMNS: Final = 32
+"""A device's line needs this many columns besides its name, its state and its strip of layers."""
 STRIP_MAX: Final = 60
 OTHER_LINES: Final = 14
 """This many lines lie above and below the devices."""
@@ -70,7 +79,7 @@ def picture(
     return Group(
         Text("\n".join(verdict_lines(status)), "bold"),
         Text(answers(status, before, elapsed_s) + "\n"),
-        _devices(status, before, min(STRIP_MAX, width - OTHER_COLUMNS), height - OTHER_LINES),
+        _devices(status, before, width, height - OTHER_LINES),
         *(Text(f"\n{check.name}: {check.found}. {check.advice}", "yellow") for check in problems),
     )
 
@@ -89,31 +98,41 @@ def answers(status: DaemonStatus, before: DaemonStatus | None, elapsed_s: float)
     return text
 
 
-def _devices(status: DaemonStatus, before: DaemonStatus | None, strip: int, lines: int) -> Table:
-    node = status.node
+def _devices(status: DaemonStatus, before: DaemonStatus | None, width: int, lines: int) -> Table:
+    node, devices = status.node, describe_devices(status)
+    room = width - OTHER_COLUMNS - max(len(one.state) for one in devices)
+    name_columns = min(NAME_COLUMNS, 2 * room // 3)
+    strip = min(STRIP_MAX, room - name_columns)
     table = Table(box=None, padding=(0, 1, 0, 0), pad_edge=False, caption_justify="left")
-    for name in "", "device", "holds", "memory", "load", "heat", "link":
+    for name in "", "device", "state", "holds", "memory", "load", "heat", "link":
         table.add_column(name, no_wrap=True, header_style="dim")
-    table.columns[1].max_width = NAME_COLUMNS
-    members = sorted(node.members, key=lambda member: member.node != node.me)
-    for member in members[: max(1, lines)]:
-        here = member.is_present
-        heat, load = celsius(member, status), member.cpu_load_percent
+    table.columns[1].max_width = name_columns
+    members = {one.node: one for one in present(status)}
+    for device in devices[: max(1, lines)]:
+        sign, colour = SIGNS.get(device.state, WORKING)
         table.add_row(
-            Text(*SIGNS[member.status]),
-            Text(name_of(member, node.members)),
-            _strip(node.owners.get(member.node, []), node.model, strip),
-            _full(member, node.model) if here else "",
-            Text(f"{load} %" if here else "", "yellow" if load >= BUSY_PERCENT else ""),
-            Text(
-                f"{heat}°" if here and heat else "",
-                "yellow" if heat >= WARM_CELSIUS else "",
-            ),
-            _link(status, before, member.node),
+            Text(sign, colour),
+            Text(shortened(device.name)),
+            Text(device.state, colour),
+            _strip(node.owners.get(device.node, []), node.model, strip),
+            *_figures(members.get(device.node), status),
+            _link(status, before, device.node),
         )
-    if (hidden := len(members) - lines) > 0:
+    if (hidden := len(devices) - lines) > 0:
         table.caption = f"and {hidden} more: coeld status shows all"
     return table
+
+
+def _figures(member: MemberStatus | None, status: DaemonStatus) -> tuple[Text, Text, Text]:
+    """Returns a device's memory, load and temperature, which are blank unless it is running."""
+    if member is None:
+        return Text(), Text(), Text()
+    heat, load = celsius(member, status), member.cpu_load_percent
+    return (
+        Text(_full(member, status.node.model)),
+        Text(f"{load} %", "yellow" if load >= BUSY_PERCENT else ""),
+        Text(f"{heat}°" if heat else "", "yellow" if heat >= WARM_CELSIUS else ""),
+    )
 
 
 def _full(member: MemberStatus, model: OpenModelStatus | None) -> str:

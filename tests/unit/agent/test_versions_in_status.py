@@ -3,6 +3,7 @@
 import pytest
 
 from coeld import __version__
+from coeld.diagnosis.checks import versions
 from coeld.diagnosis.verdict import decide
 from coeld.ui.render.overview import overview
 from tests.harness.swarm_status import swarm, typed
@@ -12,9 +13,11 @@ MIXED = [one | {"coeld_version": v} for one, v in ((KITCHEN, "1"), (ATTIC, "2"),
 
 
 def test_builds_that_differ_are_listed_and_the_swarm_is_ready():
-    shown = overview(typed(swarm(*MIXED) | {"versions": {"coeld": "2"}}), NOW)
+    status = typed(swarm(*MIXED) | {"versions": {"coeld": "2"}})
+    shown = overview(status, NOW)
     assert shown.startswith("ready")
-    assert "versions differ: this device has 2, kitchen has 1." in shown
+    assert "versions differ: 2 on this device, attic; 1 on kitchen." in shown
+    assert not any(check.advice for check in versions(status))
 
 
 @pytest.mark.parametrize(("changes", "state"), [({}, "degraded"), (SHORT, "unavailable")])
@@ -24,9 +27,9 @@ def test_an_incompatible_version_comes_before_its_consequences(changes, state):
     assert verdict_of(ALONE | older | changes).headline == expected
 
 
-def test_the_version_explains_an_engine_that_refuses():
+def test_a_compatible_release_is_not_blamed_for_slow_replies():
     verdict = verdict_of({"node.members": MIXED, "engine.stats.avoided": {KITCHEN["node"]: ""}})
-    assert verdict.summary == "Requests fail on kitchen, where the version of coeld differs."
+    assert verdict.summary == "Requests avoid kitchen for now, after slow or failed replies."
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ def test_a_swarm_in_which_all_is_well_says_nothing() -> None:
     ("change", "words"),
     [
         ({"spans_off": True}, ["swarm.spans"]),
-        ({"memory_budget_bytes": 40_000_000}, ["40 MB", "50 MB", "memory.budget_mb"]),
+        ({"memory_budget_bytes": 40_000_000}, ["40 MB", "50 MB", "Free memory there"]),
     ],
     ids=["spans", "budget"],
 )
@@ -95,7 +95,7 @@ def test_a_single_copy_of_the_table_is_a_problem_once_no_disk_has_room_for_anoth
     whole, full = holding(ONE, 0b1111), holding(TWO, 0b0011, full=True)
     found = table_at_risk(DEMAND, [whole, full, holding(THREE, 0b0100, full=True)])
     assert found.startswith("64 MB of the embedding table is on one device only")
-    assert found.endswith("on pi-b, pi-c")
+    assert "Free disk space on pi-b, pi-c, or" in found
     assert not table_at_risk(DEMAND, [whole, full, holding(THREE, 0b0100)])
     assert not table_at_risk(DEMAND, [whole, full, holding(THREE, 0b1100, full=True)])
     assert not table_at_risk(DEMAND, [holding(ONE, 0b1111, full=True)])

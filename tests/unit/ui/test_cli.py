@@ -344,7 +344,7 @@ def test_what_ails_a_device_is_shown_with_what_to_do() -> None:
         assert part in line
     assert "RTX 4060: not used" in line
     advice = {check.name: check.advice for check in machine(typed(SENSORS, SensorsStatus))}
-    assert "memory.budget_mb" in advice["memory"]
+    assert "stop other programs" in advice["memory"]
     assert "power supply" in advice["heat"]
     assert "Plug it in" in advice["battery"]
     assert "nearly full" in advice["disk"]

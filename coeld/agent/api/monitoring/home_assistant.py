@@ -8,7 +8,7 @@ import json
 import re
 from typing import Any, Final
 
-from coeld.agent.api.monitoring.members import celsius, name_of
+from coeld.diagnosis.devices import celsius, monitoring_label
 from coeld.wire.status import DaemonStatus, EngineStatus
 from coeld.wire.status_node import MemberStatus
 
@@ -52,7 +52,7 @@ class HomeAssistant:
         topic, ident = f"coeld/home/{node.me}", f"coeld_{node.me}"
         device = {
             "identifiers": [ident],
-            "name": name_of(me, node.members),
+            "name": monitoring_label(me, node.members),
             "manufacturer": "coeld",
             "sw_version": status.versions.coeld,
         }

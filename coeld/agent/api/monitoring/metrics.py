@@ -9,8 +9,8 @@ from typing import Final
 
 from prometheus_client import generate_latest
 
-from coeld.agent.api.monitoring.members import celsius, held_bytes, name_of
 from coeld.agent.queueing.request_progress import LATENCIES
+from coeld.diagnosis.devices import celsius, describe_devices, held_bytes, monitoring_label
 from coeld.wire.status import DaemonStatus
 from coeld.wire.status_node import MemberStatus, NodeStatus
 
@@ -63,7 +63,7 @@ def _local_and_swarm(status: DaemonStatus) -> Iterator[tuple[str, str, Samples]]
         yield "answers_waiting", "Requests queued on this device.", stats.waiting
     ends = [({"end": end}, count) for end, count in status.api.items() if end != "requests"]
     yield "requests_total", "Requests to this device, by outcome.", ends
-    fallbacks = [({"alias": each.name}, each.fallback_answers) for each in status.fallbacks]
+    fallbacks = [({"alias": each.shown_name}, each.fallback_answers) for each in status.fallbacks]
     yield "fallbacks_total", "Requests to this device that a fallback answered.", fallbacks
     if stats:
         yield "prompt_tokens_total", "Prompt tokens received.", stats.asked.prompt_tokens
@@ -110,6 +110,7 @@ def _devices(status: DaemonStatus) -> Iterator[tuple[str, str, Samples]]:
     here = [(name, member) for name, member in members if member.is_present]
     alive = [(name, member.status == "alive") for name, member in members]
     yield "device_alive", "1 if the device answers heartbeats, else 0.", alive
+    yield "device_state", "1 for the device's state, as `coeld status` shows it.", _states(status)
     loads = [(name, member.cpu_load_percent / 100) for name, member in here]
     yield "device_load_ratio", "CPU utilization of the device.", loads
     heat = [(name, celsius(member, status) or None) for name, member in here]
@@ -119,6 +120,15 @@ def _devices(status: DaemonStatus) -> Iterator[tuple[str, str, Samples]]:
     held = [(name, held_bytes(member, node.model)) for name, member in here]
     yield "device_weights_bytes", "Size of the weights in the device's memory.", held
     yield "device_experts", "Experts that the device serves.", [(n, m.serving) for n, m in here]
+
+
+def _states(status: DaemonStatus) -> Samples:
+    """A device that gossip does not know has no other samples, and keeps its displayed name."""
+    labels = {member.node: _named(member, status.node) for member in status.node.members}
+    return [
+        (labels.get(one.node, {"device": one.name}) | {"state": one.state}, 1)
+        for one in describe_devices(status)
+    ]
 
 
 def _links(status: DaemonStatus) -> Iterator[tuple[str, str, Samples]]:
@@ -136,4 +146,4 @@ def _links(status: DaemonStatus) -> Iterator[tuple[str, str, Samples]]:
 
 
 def _named(member: MemberStatus, node: NodeStatus) -> dict[str, str]:
-    return {"device": name_of(member, node.members)}
+    return {"device": monitoring_label(member, node.members)}

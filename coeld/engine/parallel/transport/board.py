@@ -5,6 +5,7 @@ import time
 
 from coeld.engine.model.limits import Clock
 from coeld.errors import NotCovered
+from coeld.store.store import size_text
 from coeld.wire.routes import RouteTable
 
 
@@ -48,8 +49,8 @@ class RouteBoard:
 def not_covered(missing_bytes: int) -> NotCovered:
     """Return the error for a swarm that is too small for the model."""
     return NotCovered(
-        f"The devices of this swarm cannot hold the whole model: {missing_bytes} bytes of memory "
-        "are missing. Bring a device back, add one, or raise memory.budget_mb; answers work again "
-        "as soon as it fits.",
+        f"The devices of this swarm cannot hold the whole model: {size_text(missing_bytes)} of "
+        "memory are missing. Bring a device back, or add one; answers work again as soon as it "
+        "fits. `coeld status` names the cause.",
         missing_bytes,
     )

@@ -27,7 +27,7 @@ OWN = "desk", "0123456789abcdef"
         (Removal("garage", gone=True, only_gone=True), [GARAGE], [], "it is running"),
         (Removal("desk", unknown=True), [GARAGE], [], "is this device"),
         (Removal("garage"), [GARAGE], [ATTIC], f"are away: attic (id {ATTIC.id}, last seen 19"),
-        (Removal("shed", unknown=True), [GARAGE], [ATTIC], "confirm with --yes"),
+        (Removal("shed", unknown=True), [GARAGE], [ATTIC], "asks for confirmation"),
     ],
 )
 def test_mistakes_are_refused(

@@ -138,7 +138,7 @@ def test_both_ends_of_a_path_that_works_one_way_name_the_firewall(make, monkeypa
             await until_async(lambda: a.advice() and b.advice())
             assert a.advice()[0].startswith("b answers, but cannot reach this device. Let this")
             assert b.advice()[0].startswith("a cannot be reached (127.0.0.1:")
-            assert "network.announce" in b.advice()[0]
+            assert "announce the outside address" in b.advice()[0]
 
     uvloop.run(main())
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from coeld.wire.health import Condition, RelapseCause
+from coeld.wire.health import FAULTS, Condition, RelapseCause
 from coeld.wire.status import DaemonStatus
 from coeld.wire.status_node import MemberStatus
 
@@ -35,8 +35,8 @@ REPEATED: Final = {
     ),
     RelapseCause.DIED: DeviceFault(
         "The engine of {} keeps dying.",
-        "If `dmesg` there shows that memory ran out, end other programs or lower memory.budget_mb. "
-        f"Otherwise check the power supply. {RETEST}",
+        "If `dmesg` there shows that memory ran out, end other programs or choose a smaller "
+        f"model. Otherwise check the power supply. {RETEST}",
     ),
     RelapseCause.HUNG: DeviceFault(
         "The engine of {} keeps hanging.",
@@ -56,8 +56,18 @@ def device_faults(status: DaemonStatus) -> Iterator[tuple[DeviceFault, Sequence[
             yield fault, devices
 
 
+def is_failing(device: MemberStatus, status: DaemonStatus) -> bool:
+    """Return whether a fault of its engine keeps the device from working."""
+    has_fault = any(row.node == device.node and row.condition in FAULTS for row in status.health)
+    return has_fault or _has_relapsed(device)
+
+
+def _has_relapsed(device: MemberStatus) -> bool:
+    return device.relapses > 1 and device.untested
+
+
 def _fault(device: MemberStatus, status: DaemonStatus) -> DeviceFault | None:
-    if device.relapses > 1 and device.untested:
+    if _has_relapsed(device):
         return next((f for cause, f in REPEATED.items() if cause == device.relapse_cause), None)
     conditions = {row.condition for row in status.health if row.node == device.node}
     faults = (fault for condition, fault in ONCE.items() if condition in conditions)
