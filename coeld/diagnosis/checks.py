@@ -40,6 +40,8 @@ def checks(status: DaemonStatus) -> Iterator[Check]:
     yield from _engine(status.engine)
     yield from machine(status.sensors, status.engine.gpu)
     yield from _budget(status)
+    if edit := status.storage.rejected_edit:
+        yield rejected_edit_check(edit)
     yield from pause(status)
     yield from network(status)
     yield from shared_name(status)
@@ -52,6 +54,10 @@ def checks(status: DaemonStatus) -> Iterator[Check]:
     for problem in status.node.troubles:
         yield Check("placement", "has a problem", problem)
     yield Check("swarm", verdict.headline, WAIT if verdict.state == "starting" else verdict.remedy)
+
+
+def rejected_edit_check(advice: str) -> Check:
+    return Check("aliases", "have an edit that is not applied", advice)
 
 
 def shown_verdict(status: DaemonStatus) -> Verdict:

@@ -16,8 +16,9 @@ from msgspec import to_builtins
 import coeld
 from coeld import state_files
 from coeld.agent.repair.file_check import FileCheck
+from coeld.agent.shared_state.alias_file import rejected_edit
 from coeld.diagnosis import host_checks
-from coeld.diagnosis.checks import RESTART, WAIT, checks, is_alone
+from coeld.diagnosis.checks import RESTART, WAIT, checks, is_alone, rejected_edit_check
 from coeld.diagnosis.devices import held_bytes
 from coeld.diagnosis.host_tuning import suggestions, swarm_suggestions
 from coeld.diagnosis.storage import FIRST_MODEL, READ_ONLY
@@ -136,6 +137,8 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
         state_dir = SERVICE_STATE if of_service else places(config).state_dir
         yield from _state(state_dir, arguments.fix, has_daemon=False)
         yield from _model(store, arguments.fix, _first_model(config, store))
+        if edit := rejected_edit(store):
+            yield rejected_edit_check(edit)
         yield from usability_checks(store, config.engine.context_tokens)
         yield from _unused(store, arguments.remove_unused)
         yield from conflict_checks(store, None)
@@ -154,6 +157,8 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
     yield from host_checks.swap(Path(f"/proc/{status.engine.pid}"))
     if fetching := status.weights.fetching:
         yield Check("fetching", fetching)
+    if arguments.fix:  # the status was read before the repair discarded the edit
+        status.storage.rejected_edit = rejected_edit(Store(Path(status.agent.store_dir)))
     yield from checks(status)
     yield from (Check("request", request_text(one)) for one in status.requests)
     if stats := status.engine.stats:

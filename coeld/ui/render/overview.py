@@ -19,9 +19,10 @@ from coeld.diagnosis.devices import (
     primary_lots,
 )
 from coeld.host.durations import duration_text
-from coeld.ui.render.columns import COLUMNS, shortened
+from coeld.ui.render.columns import COLUMNS, printable, shortened
 from coeld.ui.render.pace import pace_text
 from coeld.ui.render.swarm_summary import workload_text
+from coeld.wire.layout import PARTICIPANTS_MAX
 from coeld.wire.status import OLDER_DAEMON, DaemonStatus, RequestStatus
 from coeld.wire.status_node import MemberStatus
 
@@ -209,7 +210,13 @@ def _notes(status: DaemonStatus) -> Iterator[str]:
     for note in checks(status):
         is_news = note.advice or note.name in ("paused", "neighbour", "versions", "address")
         if is_news and note.name not in ("swarm", "device"):
-            yield from _wrapped(f"{note.name} {note.found}. {note.advice}")
+            yield from _wrapped(printable(f"{note.name} {note.found}. {note.advice}"))
+    if (count := len(present(status))) > PARTICIPANTS_MAX:
+        yield from _wrapped(
+            f"The swarm has {count} devices. At most {PARTICIPANTS_MAX} compute a model, and the "
+            "others pass requests on. To use more, run several swarms behind one proxy: see "
+            "docs/scaling.md."
+        )
 
 
 def _time_left(seconds: float | None) -> str:

@@ -100,3 +100,18 @@ def test_a_share_that_cannot_fit_is_not_called_loading(missing_bytes: int, state
     status = swarm(member(1, serving=0))
     status["node"]["routes"]["missing_bytes"] = missing_bytes
     assert f"  {state}  " in overview(typed(status), 0)
+
+
+@pytest.mark.parametrize(("count", "is_told"), [(64, False), (65, True)])
+def test_devices_beyond_the_limit_are_explained_and_are_no_fault(count: int, is_told: bool) -> None:
+    lines = lines_of(swarm(*map(member, range(count))))
+    assert lines[0].startswith("ready")
+    assert ("At most 64 compute a model" in " ".join(lines)) == is_told
+
+
+def test_a_rejected_edit_of_the_aliases_is_shown_as_text() -> None:
+    status = swarm(member(0))
+    status["storage"]["rejected_edit"] = "line 3: unknown key \x1b[2J."
+    lines = lines_of(status)
+    assert lines[0].startswith("ready")
+    assert "aliases have an edit that is not applied. line 3: unknown key \\x1b[2J." in lines

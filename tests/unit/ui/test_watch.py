@@ -21,7 +21,7 @@ def test_a_line_for_each_device_with_all_that_counts(width: int) -> None:
     assert max(map(len, lines)) <= width
     assert "2 answers under way here, 25.0 tokens/s" in lines
     mine, near, gone = (line for line in lines if line[:1] in "●✕" and line)
-    for part in ("● raspberry", "█·", "85%", "100 %", "84°"):
+    for part in ("● raspberry", "██", "··", "85%", "100 %", "84°"):
         assert part in mine
     for part in ("61°", "0.42 ms ⇄"):
         assert part in near
