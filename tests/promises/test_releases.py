@@ -45,6 +45,15 @@ def test_every_route_and_command_has_a_step(folder: Path, outcomes: dict[str, Ou
     assert {*V1_ROUTES} <= {step.split("/")[1] for step in steps if "/" in step}
 
 
+@pytest.mark.parametrize("release", recordings.RELEASES)
+def test_each_recording_has_a_call_an_image_and_a_refused_key(release: str) -> None:
+    steps = recordings.load(release)
+    for step in "POST /api/chat (call)", "POST /api/chat (call, stream)":
+        assert "message.tool_calls[].function.arguments.room: text" in steps[step].keys
+    assert steps["POST /v1/chat/completions (image)"].status == 200
+    assert steps["POST /v1/chat/completions (refused missing key, TCP)"].status == 401
+
+
 def test_the_comparison_finds_what_one_release_lost_of_the_other() -> None:
     assert {*recordings.unlisted_losses(recordings.load("0.4.0"))} >= {
         ("0.3.0", "POST /completions (only a prompt)", "choices: list"),

@@ -1,6 +1,7 @@
 """Sends requests and runs commands, and notes the form of each reply under a name."""
 
 import contextlib
+import http.client
 import io
 import json
 import os
@@ -21,6 +22,9 @@ from tests.harness.json_keys import keys_of
 
 TAGS = ".object", ".type", ".role", ".error.code"
 """Programs branch on the values of these keys."""
+HEADERS = "access-control-allow-origin", "access-control-allow-methods", "www-authenticate"
+"""Browsers and HTTP libraries act on these."""
+TIMEOUT_S = 300
 TOKEN_AS_KEY = re.compile(r"(?s)(?<=\.logprobs\.top_logprobs\[\]\.).*(?=: )")
 
 Runner = Callable[[list[str], str], tuple[int, str]]
@@ -36,7 +40,7 @@ class Outcome(Struct, omit_defaults=True):
 
     @property
     def failed(self) -> bool:
-        return self.status not in (0, 200, 202)
+        return self.status not in (0, 200, 202, 204)
 
 
 def in_process(words: list[str], typed: str) -> tuple[int, str]:
@@ -68,14 +72,32 @@ class RecordingClient:
 
     def send(self, route: str, body: Any = None, case: str = "", **parts: str) -> Any:
         """`parts` fill the route's placeholders. Returns the reply, or a stream's first chunk."""
-        with contextlib.closing(UnixConnection(self.daemon.socket, 300)) as connection:
+        connection = UnixConnection(self.daemon.socket, TIMEOUT_S)
+        return self._exchange(connection, route, body, case, {}, parts)
+
+    def send_tcp(self, route: str, body: Any, case: str, headers: dict[str, str]) -> None:
+        port = self.daemon.settings["api"]["tcp_port"]
+        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
+        self._exchange(connection, route, body, f"{case}, TCP", headers, {})
+
+    def _exchange(
+        self,
+        connection: http.client.HTTPConnection,
+        route: str,
+        body: Any,
+        case: str,
+        headers: dict[str, str],
+        parts: dict[str, str],
+    ) -> Any:
+        with contextlib.closing(connection):
             data = None if body is None else json.dumps(body)
-            connection.request(*route.format(**parts).split(), data)
+            connection.request(*route.format(**parts).split(), data, headers)
             response = connection.getresponse()
             text = (response.readline() if route == "GET /gossip" else response.read()).decode()
         media_type = response.headers.get("content-type", "none").partition(";")[0]
         values = [*_values(media_type, text)]
         keys = {f"as {media_type}", *_marks(text)}.union(*map(_keys, values))
+        keys |= {f"header {name}" for name in HEADERS if name in response.headers}
         is_unknown = response.status == 404 and "does not serve this route" in text
         self._note(route, case, Outcome(response.status, sorted(keys), is_unknown))
         return next(iter(values), None)

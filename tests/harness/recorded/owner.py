@@ -26,6 +26,8 @@ def install(client: RecordingClient) -> None:
     client.run("model add hub/tiny.gguf --name thinker --chat-template thinker.jinja")
     client.run("model add ./ranker --name ranker")
     client.run("model add ./embedder --name embedder")
+    client.run("model add caller.gguf --name caller")
+    client.run("model add ./seer --name seer")
 
 
 def use_models(client: RecordingClient) -> None:

@@ -14,9 +14,12 @@ from tests.harness.json_keys import missing
 from tests.harness.recorded.client import Outcome, RecordingClient
 from tests.harness.recorded.programs import run_programs
 
-RELEASES = {"0.3.0": "2bc6aa98", "0.4.0": "6859a38e"}
+RELEASES = {"0.3.0": "2bc6aa98", "0.4.0": "6859a38e", "0.5.0": "7b8aab6e"}
 PROMISES = ROOT / "tests/promises"
-STEPS = Path(__file__).with_name("programs.py"), Path(__file__).with_name("owner.py")
+STEPS = [
+    Path(__file__).with_name(name)
+    for name in ("programs.py", "owner.py", "attachments.py", "access.py")
+]
 VARYING = re.compile(r"\(state\)|^coeld (model list|bench) .*--json")
 """These replies depend on the machine, so a value may be null, and a list empty."""
 

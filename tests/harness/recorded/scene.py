@@ -11,7 +11,8 @@ from lab.daemons.driver import free_ports
 from lab.daemons.hub_server import running_hub
 from lab.models import tiny_gguf
 from lab.models.tiny_encoders import write_encoder, write_reranker
-from tests.harness.recorded import owner
+from lab.models.tiny_vision import IMAGES, write_seeing
+from tests.harness.recorded import access, attachments, owner
 from tests.harness.recorded.client import Outcome, RecordingClient, from_source, in_process
 from tests.harness.recorded.programs import run_programs
 
@@ -23,7 +24,9 @@ def play(folder: Path, source: Path = ROOT) -> dict[str, Outcome]:
     """This checkout's daemon also lists its routes, in first/routes.txt."""
     _write_models(folder)
     runner = in_process if source == ROOT else partial(from_source, source)
-    first, second = map(_daemon, (folder / "first", folder / "second"), free_ports(2))
+    tcp_port, *mqtt_ports = free_ports(3)
+    first, second = map(_daemon, (folder / "first", folder / "second"), mqtt_ports)
+    first.set(api={"tcp_port": tcp_port})
     client, other = RecordingClient(first, runner), RecordingClient(second, runner)
     with running_hub() as hub, pytest.MonkeyPatch.context() as patch:
         hub.repositories["org/pulled"] = folder / "hub"
@@ -35,7 +38,10 @@ def play(folder: Path, source: Path = ROOT) -> dict[str, Outcome]:
         with running(first, command=LISTING_ROUTES if source == ROOT else DAEMON):
             first.wait(serving)
             run_programs(client, "tiny")
+            access.use_keys(client)
             owner.use_models(client)
+            attachments.call_tools(client)
+            attachments.show_images(client)
             with running(second):
                 second.wait()
                 owner.manage_swarm(client, other)
@@ -68,6 +74,11 @@ def _write_models(folder: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(tiny_gguf, "CONTROL_TOKENS", tiny_gguf.CONTROL_TOKENS + FIM_TOKENS)
         tiny_gguf.write_tiny_llama(folder / "hub/tiny.gguf", tied=False)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tiny_gguf, "vocabulary", lambda: attachments.CALLER_VOCABULARY)
+        tiny_gguf.write_tiny_llama(folder / "caller.gguf", context=2048)
+    write_seeing(folder / "seer", "idefics3")
+    (folder / "door.png").write_bytes(IMAGES[0])
     (folder / "thinker.jinja").write_text(tiny_gguf.CHAT_TEMPLATE + "<think>")
     write_reranker(folder / "ranker")
     write_encoder(folder / "embedder")
