@@ -95,8 +95,8 @@ class VisionEncoder:
         needed = activation_bytes(vision.tower, patches) + self.worker.start_bytes
         if needed > read_memory().available_bytes:
             raise Overloaded(
-                f"No device has {size_text(needed)} of memory free to encode an image. Lower "
-                "engine.image_pixels_max, or memory.budget_mb."
+                f"No device has {size_text(needed)} of memory free to encode an image. Send a "
+                "smaller image, or end other programs."
             )
 
     def _reserve(self, size: int) -> None:
