@@ -11,7 +11,16 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from coeld.engine.serving.text.argument_rules import ArgumentRules, Lark
-from coeld.engine.serving.text.dialects import END_PARAM, GEMMA, MINICPM, NAME, PARAM, Expected
+from coeld.engine.serving.text.dialects import (
+    END_PARAM,
+    GEMMA,
+    GEMMA_CALL,
+    MINICPM,
+    NAME,
+    PARAM,
+    Expected,
+    syntax_of,
+)
 from coeld.engine.serving.text.literals import PYTHON_LITERALS, Literals
 from coeld.engine.serving.text.schemas import Schema, alternatives, resolved
 from coeld.engine.serving.text.strings import text_of
@@ -23,7 +32,7 @@ FENCE: Final = rf"{SPACE}(```(json)?{SPACE})?"
 ARGUMENTS_FIRST: Final = ("{", '"arguments"', ":")
 CDATA, END_CDATA = "<![CDATA[", "]]>"
 
-_NAMED: Final = re.compile(r"\[TOOL_CALLS\]([^\[]+)(?:\[CALL_ID\]\w*)?\[ARGS\]")
+_NAMED: Final = re.compile(r"(?:\[TOOL_CALLS\]|\A\s*)([^\[]+)(?:\[CALL_ID\]\w*)?\[ARGS\]")
 _FUNCTION: Final = re.compile(r"<function=([^>]+)>\n")
 _PARAMETER: Final = re.compile(r"<parameter=([^\n]*)>\n(.*?)\n</parameter>\n", re.DOTALL)
 _WRAPPED_TEXT: Final = re.compile(f"(.*?){re.escape(END_CDATA)}{SPACE}{END_PARAM}", re.DOTALL)
@@ -67,7 +76,7 @@ def parse_calls(text: str, expected: Expected) -> list[Parsed]:
         "python": _python_calls(text),
         "gemma": _gemma_calls(text),
         "params": _param_calls(text, schemas),
-    }[expected.dialect.syntax]
+    }[syntax_of(text, expected.dialect)]
     try:
         found = list(calls)
         for call in found:  # typed values are copied as they were written
@@ -117,10 +126,9 @@ def _python_calls(text: str) -> Iterator[Parsed]:
 
 def _gemma_calls(text: str) -> Iterator[Parsed]:
     source = Literals(text)
-    while source.take(GEMMA.openers[0]):
-        source.expect("call:")
+    while source.take(GEMMA.openers[0] + GEMMA_CALL) or source.take(GEMMA_CALL):
         yield Parsed(source.until("{"), source.members(":", "}"))
-        source.expect(GEMMA.closers[0])
+        source.take(GEMMA.closers[0])
 
 
 def _xml_calls(text: str, schemas: dict[str, Schema]) -> Iterator[Parsed]:

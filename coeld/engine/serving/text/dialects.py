@@ -14,9 +14,13 @@ from coeld.wire.requests import OutputFormat, Tool
 LABELS: Final = {"<|channel>": "thought"}
 """What follows an opening marker and is not part of the reasoning."""
 GEMMA_QUOTE: Final = '<|"|>'
+GEMMA_CALL: Final = "call:"
+ARGS: Final = "[ARGS]"
 MESSAGE: Final = "<|message|>"
 CHANNEL_ENDS: Final = ("<|end|>", "<|call|>", "<|start|>", CHANNEL)
 FUNCTION: Final = "<function="
+LFM_XML_OPENERS: Final = (FUNCTION, f"<tool_call>\n{FUNCTION}")
+"""LFM2.5 sometimes answers with a call in Qwen's XML."""
 FUNCTION_TAG, PARAM, END_PARAM = "<function", "<param", "</param>"
 NAME: Final = ' name="'
 """MiniCPM5 has tokens for these tags, and this attribute follows the opening ones."""
@@ -61,7 +65,7 @@ QWEN_CODER: Final = Dialect(
 )
 """Also Qwen3.5 and 3.6."""
 QWEN4: Final = Dialect("xml", ("<tool_call>",), ("</tool_call>",), token_only=True)
-"""Qwen4's own parser takes neither a bare function nor a call within reasoning for a call."""
+"""As in Qwen4's own parser, a bare function after text, or a call within reasoning, is no call."""
 MISTRAL: Final = Dialect("json", ("[TOOL_CALLS]",), listed=True)
 MISTRAL_NAMED: Final = Dialect("named", ("[TOOL_CALLS]",))
 LLAMA: Final = Dialect("json", ("<|python_tag|>",), parallel=False)
@@ -85,7 +89,7 @@ MINICPM: Final = Dialect(
 )
 
 SIGNS: Final = (
-    ("[ARGS]", MISTRAL_NAMED),
+    (ARGS, MISTRAL_NAMED),
     ("[TOOL_CALLS]", MISTRAL),
     ("<|tool_call|>", GRANITE),
     ("<parameter=", QWEN_CODER),
@@ -99,7 +103,7 @@ SIGNS: Final = (
 )
 """What in a template tells the dialect; the first counts."""
 ASSISTANT_MARKS: Final = frozenset(
-    (*THINKING, *THINKING.values(), "[ARGS]", "[CALL_ID]", GEMMA_QUOTE)
+    (*THINKING, *THINKING.values(), ARGS, "[CALL_ID]", GEMMA_QUOTE)
 ).union(*(dialect.openers + dialect.closers + dialect.tags for _, dialect in SIGNS))
 """Markers of reasoning and calls, which clients may send back as part of an assistant's text. None
 of them begins or ends a turn."""
@@ -150,6 +154,12 @@ def dialect_of(template: str, added_tokens: Collection[str]) -> Dialect:
     if found is QWEN_CODER and OFF in levels_of(template) and QWEN4.openers[0] in added_tokens:
         return QWEN4
     return found
+
+
+def syntax_of(calls: str, dialect: Dialect) -> str:
+    """Return the syntax of the text of an answer's calls."""
+    is_xml = dialect is LFM and calls.lstrip().startswith(LFM_XML_OPENERS)
+    return "xml" if is_xml else dialect.syntax
 
 
 def thoughts_after(prompt: str, prefill: str, template: str) -> Thoughts | None:

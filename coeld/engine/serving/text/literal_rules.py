@@ -20,6 +20,8 @@ from coeld.engine.serving.text.strings import ANY, FORMATS, either, length_of, l
 
 TYPES: Final = ("string", "number", "boolean", "null", "array", "object")
 ARRAY: Final = {"type", "items", "minItems", "maxItems"}
+PARENTHESIS: Final = '"(" '
+"""The rule for the arguments of a Python call begins with this."""
 REPEATS_MAX: Final = 1 << 30
 """Lark counts in 32 bits; no answer reaches a higher bound."""
 
@@ -97,9 +99,9 @@ class PythonRules(LiteralRules):
         parameters."""
         schema = resolved(self._root, self._root)
         if not is_simple_object(schema):
-            return f'"(**" {self._value(self._root)} ")"'
+            return f'{PARENTHESIS}"**" {self._value(self._root)} ")"'
         members = self._members(schema, self._keyword, '","')
-        return f'"(" {members} WS? ")"'
+        return f'{PARENTHESIS}{members} WS? ")"'
 
     def _keyword(self, key: str, schema: Any) -> str:
         """A name is quoted only if it must be, so that `','` within a string begins none."""

@@ -11,7 +11,14 @@ from difflib import SequenceMatcher
 from typing import Final
 
 from coeld.engine.serving.text.calls import CDATA, END_CDATA
-from coeld.engine.serving.text.dialects import END_PARAM, GEMMA_QUOTE, NAME, PARAM, Expected
+from coeld.engine.serving.text.dialects import (
+    END_PARAM,
+    GEMMA_QUOTE,
+    NAME,
+    PARAM,
+    Expected,
+    syntax_of,
+)
 from coeld.engine.serving.text.schemas import resolved
 
 END_PARAMETER: Final = "</parameter>"
@@ -50,7 +57,7 @@ class Slips:
     """Judges the text of the calls of one answer. All methods raise UnclearCall."""
 
     def __init__(self, expected: Expected) -> None:
-        self._dialect, self._syntax = expected.dialect, expected.dialect.syntax
+        self._dialect = expected.dialect
         self._tools = {tool.name for tool in expected.tools}
         schemas = (resolved(tool.parameters, tool.parameters) for tool in expected.tools)
         self._keys = {key for schema in schemas for key in schema.get("properties", ())}
@@ -65,11 +72,12 @@ class Slips:
 
     def after_token(self, text: str) -> str:
         """Return the text, mended if an open string has run on into the next parameter or call."""
-        if self._syntax == "params" and END_PARAM in text[-4 * len(END_PARAM) :]:
+        syntax = syntax_of(text, self._dialect)
+        if syntax == "params" and END_PARAM in text[-4 * len(END_PARAM) :]:
             for found in _PARAM_VALUE.finditer(text):
                 self._check_param(found)
         recent = max(0, len(text) - RECENT_CHARS)
-        if self._syntax == "xml" and _XML_NEXT.search(text, recent) and (value := _open_xml(text)):
+        if syntax == "xml" and _XML_NEXT.search(text, recent) and (value := _open_xml(text)):
             for tag in _XML_NEXT.finditer(text, max(recent, value.start(2))):
                 written = text[value.start(2) : tag.start()]
                 meant = _without_closing_tag(written, value[1])
@@ -84,12 +92,13 @@ class Slips:
         mean by it and the text together. If this ends without an error, forbidding it is safe."""
         if not wanted and text.rstrip().endswith(self._dialect.openers):
             raise UnclearCall  # the model would have to invent a call
-        if self._syntax == "xml":
+        syntax = syntax_of(text, self._dialect)
+        if syntax == "xml":
             yield from _xml_readings(text, wanted)
-        elif self._syntax == "params":
+        elif syntax == "params":
             yield from _param_readings(text, wanted)
         else:
-            if self._syntax == "python" and wanted:
+            if syntax == "python" and wanted:
                 yield from self._with_inner_quotes(text, wanted)
             yield from _literal_readings(text, text, wanted, complete=r"\}\s*\}\]?")
 
