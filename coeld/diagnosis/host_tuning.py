@@ -1,6 +1,7 @@
 """Finds host settings that cost speed, for `coeld doctor`, each with a command and a source.
 
-Nothing is broken with them, so they are suggestions, which leave the exit status alone.
+Nothing is broken with them, so they are suggestions, which leave the exit status alone. Every
+command that changes a setting also makes it survive a reboot.
 """
 
 import re
@@ -9,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from coeld.diagnosis.host_remedies import BEFORE_COELD, at_each_boot, eee_off, wifi_power_save_off
 from coeld.host.adapters import RX_USECS_UNITS, Adapter
 from coeld.host.cpu.topology import CPU, offline_cpus
 from coeld.host.processes import without_secrets
@@ -28,7 +30,10 @@ STMMAC: Final = "st_gmac", "st_xgmac"
 STMMAC_US_MIN: Final = 33
 """This is the driver's minimum at 125 MHz, as on an RK3588."""
 STMMAC_US_MAX: Final = 100
+PI_DRIVERS: Final = "macb", "bcmgenet"
+"""These drive the built-in Ethernet of the Pi 5 and Pi 4 families."""
 COMMAND_S: Final = 5.0
+CPU_GOVERNORS: Final = f"{CPU}/cpufreq/policy*/scaling_governor"
 MEMORY_GOVERNOR: Final = "sys/class/devfreq/dmc/governor"
 SILENCES_MIN: Final = 3
 """Fewer may be a reboot or a pulled cable."""
@@ -48,14 +53,17 @@ def suggestions(adapters: Sequence[Adapter], root: Path = ROOT) -> Iterator[Chec
     yield from _sdram(root)
     yield from _journal(root)
     for adapter in [each for each in adapters if not each.wireless] or adapters:
-        yield from _link(adapter)
+        yield from _link(adapter, root)
 
 
-def swarm_suggestions(adapters: Sequence[Adapter], status: DaemonStatus) -> Iterator[Check]:
+def swarm_suggestions(
+    adapters: Sequence[Adapter], status: DaemonStatus, root: Path = ROOT
+) -> Iterator[Check]:
     """Yield what matters only to a device that works with others over a cable."""
     if wired := [each for each in adapters if not each.wireless]:
-        yield from _retransmission(wired)
-        yield from _silences(wired, status)
+        yield from _retransmission(wired, root)
+        yield from _silences(wired, status, root)
+        yield from _fixed_coalescing(wired)
 
 
 def _suggestion(found: str, command: str, source: str) -> Check:
@@ -75,7 +83,8 @@ def _power_mode(root: Path) -> Iterator[Check]:
     if not any(chip.startswith("nvidia,tegra") for chip in _chips(root)):
         if cpus:
             advice = f"{found}. Run this, and restart coeld"
-            yield _suggestion(advice, f"sudo chcpu --enable {cpus}", f"/{CPU}/online")
+            command = at_each_boot("cpus", f"chcpu --enable {cpus}", root, BEFORE_COELD)
+            yield _suggestion(advice, command, f"/{CPU}/online")
     elif cause := found if cpus else _capped_clock(root):
         yield _suggestion(
             f"{cause}. Choose the fastest mode in /etc/nvpmodel.conf, set it with "
@@ -104,7 +113,7 @@ def _governor(root: Path) -> Iterator[Check]:
     if slow:
         yield _suggestion(
             f"the CPU governor is {' and '.join(sorted(slow))}, which lowers the clock in pauses",
-            f"echo performance | sudo tee /{CPU}/cpufreq/policy*/scaling_governor",
+            at_each_boot("cpu-governor", f"echo performance | tee /{CPU_GOVERNORS}", root),
             "https://github.com/danielcorrea-hellomatik/distributed-llama (paper/qwen3-30b-a3b)",
         )
 
@@ -114,7 +123,7 @@ def _memory_governor(root: Path) -> Iterator[Check]:
     if (governor := text(root / MEMORY_GOVERNOR)) not in ("", "performance"):
         yield _suggestion(
             f"the memory governor is {governor}, which raises the memory's clock late",
-            f"echo performance | sudo tee /{MEMORY_GOVERNOR}",
+            at_each_boot("memory-governor", f"echo performance > /{MEMORY_GOVERNOR}", root),
             "https://github.com/geerlingguy/sbc-reviews/issues/2",
         )
 
@@ -130,27 +139,43 @@ def _journal(root: Path) -> Iterator[Check]:
         )
 
 
-def _retransmission(wired: Sequence[Adapter]) -> Iterator[Check]:
+def _retransmission(wired: Sequence[Adapter], root: Path) -> Iterator[Check]:
     if can_resend_early():
         return
     names = "|".join(re.escape(each.name) for each in wired)
-    routes = re.findall(rf"(?m)^\S+ dev (?:{names}) .*scope link.*", _output("ip", "route"))
-    changes = [
-        f"sudo ip route change {route.strip()} rto_min 8ms"
-        for route in routes
-        if "rto_min" not in route
+    routes = re.findall(rf"(?m)^\S+ dev ({names}) (.*scope link.*)", _output("ip", "route"))
+    slow = dict.fromkeys(name for name, options in routes if "rto_min" not in options)
+    commands = [  # the routes are looked up at each boot, because DHCP may change the address
+        at_each_boot(
+            f"rto-min-{name}",
+            f"ip route show dev {name} scope link | while read -r route; "
+            f"do ip route change $route dev {name} scope link rto_min 8ms; done",
+            root,
+        )
+        for name in slow
     ]
-    if changes or not routes:
-        instead = ", or run this after each boot" if changes else ""
+    if slow or not routes:
         yield _suggestion(
             "this kernel resends a lost packet only after 200 ms, and the answer pauses that long. "
-            f"Install Linux 6.15 or newer{instead}",
-            " && ".join(changes),
+            f"Install Linux 6.15 or newer{', or run this' if slow else ''}",
+            "\n   ".join(commands),
             "https://docs.kernel.org/networking/ip-sysctl.html (tcp_rto_min_us)",
         )
 
 
-def _silences(wired: Sequence[Adapter], status: DaemonStatus) -> Iterator[Check]:
+def _fixed_coalescing(wired: Sequence[Adapter]) -> Iterator[Check]:
+    for adapter in wired:
+        if adapter.driver == "r8168":
+            yield _suggestion(
+                f"the driver of {adapter.name}, r8168, delays interrupts, and ethtool can neither "
+                "show nor change that. Several devices may decode more slowly than `coeld plan` "
+                "predicts. This measures them",
+                "sudo coeld bench --swarm",
+                "https://github.com/mtorromeo/r8168/issues/68",
+            )
+
+
+def _silences(wired: Sequence[Adapter], status: DaemonStatus, root: Path) -> Iterator[Check]:
     """A stall at either end looks the same from here, and only this end's driver is known."""
     counts = {node: calls.late + calls.stalls for node, calls in status.engine.peers.items()}
     late = {
@@ -161,12 +186,12 @@ def _silences(wired: Sequence[Adapter], status: DaemonStatus) -> Iterator[Check]
     own = next((each for each in wired if each.driver == "macb" and each.scatter_gather), None)
     suspects = [name for name, count in late.items() if own or count >= SILENCES_MIN]
     if (silences := sum(late[name] for name in suspects)) >= SILENCES_MIN:
-        names = ", ".join(suspects)
+        names, interface = ", ".join(suspects), own.name if own else "eth0"
         yield _suggestion(
             f"the connection to {names} fell silent {silences} times. The Pi 5's Ethernet driver, "
             f"macb, can stall. Run this {'here, and ' if own else ''}on {names} if "
             "`ethtool -i eth0` shows that driver there",
-            f"sudo ethtool -K {own.name if own else 'eth0'} sg off tso off",
+            at_each_boot(f"offloads-{interface}", f"ethtool -K {interface} sg off tso off", root),
             "https://github.com/raspberrypi/linux/issues/7339",
         )
 
@@ -217,7 +242,7 @@ def _better_coalescing_us(adapter: Adapter) -> int:
     return least_us if adapter.coalesce_us > COALESCE_US_MAX else 0
 
 
-def _link(adapter: Adapter) -> Iterator[Check]:
+def _link(adapter: Adapter, root: Path) -> Iterator[Check]:
     name = adapter.name
     if 0 < adapter.mbit_per_s < 1000:
         yield _suggestion(
@@ -227,20 +252,22 @@ def _link(adapter: Adapter) -> Iterator[Check]:
             f"/sys/class/net/{name}/speed; `coeld plan` predicts the speed with each kind of link",
         )
     if better_us := _better_coalescing_us(adapter):
+        delay = better_us * RX_USECS_UNITS.get(adapter.driver, 1)
         yield _suggestion(
             f"interrupt coalescing on {name} delays packets by up to {adapter.coalesce_us} µs",
-            f"sudo ethtool -C {name} rx-usecs {better_us * RX_USECS_UNITS.get(adapter.driver, 1)}",
+            at_each_boot(f"coalescing-{name}", f"ethtool -C {name} rx-usecs {delay}", root),
             "https://github.com/tiagofreire-pt/rpi_uputronics_stratum1_chrony (system tuning)",
         )
     if adapter.eee:
         yield _suggestion(
-            f"Energy-Efficient Ethernet on {name} adds latency, and some switches drop packets",
-            f"sudo ethtool --set-eee {name} eee off",
+            f"Energy-Efficient Ethernet on {name} adds latency, and some switches then lose up to "
+            "a fifth of the packets. Turning it off interrupts the link for a few seconds",
+            eee_off(name, adapter.driver in PI_DRIVERS, root),
             "https://github.com/raspberrypi/linux/issues/7511",
         )
     if adapter.power_save:
         yield _suggestion(
             f"Wi-Fi power saving on {name} holds packets back until the radio wakes up",
-            f"sudo iw dev {name} set power_save off",
+            wifi_power_save_off(name, root),
             "https://wireless.wiki.kernel.org/en/users/documentation/dynamic-power-save",
         )

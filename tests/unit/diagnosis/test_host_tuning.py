@@ -22,11 +22,12 @@ NUMA = "numa_policy=interleave numa=fake=8"
 
 
 def commands(root: Path, *adapters: Adapter) -> list[str]:
-    found = list(suggestions(adapters, root))
+    """Returns each suggestion's command; of one that installs a unit, the unit's script."""
+    found = list(suggestions(adapters, imitate(root, {"run/systemd/system/any": ""})))
     assert all(not check.advice and "\n   Source: " in check.found for check in found)
     lines = [check.found.splitlines()[1].strip() for check in found]
     assert not [line for line in lines if re.search(r", |\.$|^[A-Z]", line)], "prose in a command"
-    return lines
+    return [re.sub(r'.*ExecStart=/bin/sh -c "(.*?)".*', r"\1", line) for line in lines]
 
 
 @pytest.mark.parametrize(
@@ -74,8 +75,8 @@ def test_each_slow_setting_of_a_link_has_its_command(tmp_path) -> None:
     wifi = Adapter("wlan0", wireless=True, power_save=True)
     slow, *rest = commands(tmp_path, Adapter("eth0", False, 100, 49, eee=True), wifi)
     assert slow == "ethtool eth0"
-    assert rest == ["sudo ethtool -C eth0 rx-usecs 4", "sudo ethtool --set-eee eth0 eee off"]
-    assert commands(tmp_path, wifi) == ["sudo iw dev wlan0 set power_save off"]
+    assert rest == ["ethtool -C eth0 rx-usecs 4", "ethtool --set-eee eth0 eee off"]
+    assert commands(tmp_path, wifi) == ["iw dev wlan0 set power_save off"]
     assert commands(tmp_path, Adapter("eth0", False, 1000, 4), Adapter("virtual")) == []
 
 
@@ -101,7 +102,7 @@ def test_the_driver_accepts_the_advised_delay_and_that_ends_the_advice(
 ) -> None:
     """`set_us` models the driver: what it reports afterwards, or None if it refuses."""
     before = Adapter("eth0", coalesce_us=before_us, driver=driver)
-    assert commands(tmp_path, before) == [f"sudo ethtool -C eth0 rx-usecs {advised}"]
+    assert commands(tmp_path, before) == [f"ethtool -C eth0 rx-usecs {advised}"]
     assert (after_us := set_us(advised)) is not None
     assert commands(tmp_path, Adapter("eth0", coalesce_us=after_us, driver=driver)) == []
 
@@ -111,7 +112,7 @@ def test_the_driver_accepts_the_advised_delay_and_that_ends_the_advice(
     [
         (ORIN_NX, "0-3", "notimplemented", "sudo nvpmodel -q"),
         (ORIN_NX, "0-7", "notimplemented", ""),
-        ("", "0-5", "on", "sudo chcpu --enable 6,7"),
+        ("", "0-5", "on", "chcpu --enable 6,7"),
         ("", "0-3", "off", ""),
     ],
 )
@@ -141,7 +142,7 @@ def test_doctor_lists_suggestions_without_a_daemon(tmp_path, monkeypatch, capsys
 @pytest.mark.parametrize(("governor", "named"), [("dmc_ondemand", True), ("performance", False)])
 def test_a_governor_that_lowers_the_memory_clock_is_named(tmp_path, governor, named) -> None:
     imitate(tmp_path, {"sys/class/devfreq/dmc/governor": governor})
-    wanted = "echo performance | sudo tee /sys/class/devfreq/dmc/governor"
+    wanted = "echo performance > /sys/class/devfreq/dmc/governor"
     assert commands(tmp_path) == [wanted] * named
 
 
@@ -183,13 +184,13 @@ def test_repeated_silences_point_to_the_offloads_of_macb(doctor) -> None:
     macb = Adapter("end0", driver="macb", scatter_gather=True)
     said = doctor(macb, 2, 0, 1)
     assert "ok suggestion: the connection to pi2, pi4 fell silent 3 times" in said
-    assert "sudo ethtool -K end0 sg off tso off" in said
+    assert "ethtool -K end0 sg off tso off" in said
     assert "sg off" not in doctor(macb, 1, 1)
     assert "sg off" not in doctor(macb, 0, 9, state="dead")
     assert "sg off" not in doctor(Adapter("end0", driver="macb"), 2, 1)
     said = doctor(Adapter("eno1", driver="igc", scatter_gather=True), 2, 3)
     assert "Run this on pi3 if" in said
-    assert "sudo ethtool -K eth0 sg off tso off" in said
+    assert "ethtool -K eth0 sg off tso off" in said
 
 
 def test_a_kernel_that_resends_late_is_named_until_the_route_corrects_it(
@@ -203,13 +204,10 @@ def test_a_kernel_that_resends_late_is_named_until_the_route_corrects_it(
         monkeypatch.setattr(retransmission, "TCP_RTO_MIN_US", option)
         (tmp_path / "ip").write_text(f"#!/bin/sh\necho '{routes}'\n")
         (tmp_path / "ip").chmod(0o755)
-        return re.findall(
-            "(?s)Install Linux 6.15 or newer(.*?)\n +Source", doctor(Adapter("eth0"), *late)
-        )
+        return re.findall("Install Linux 6.15 or newer(.*)", doctor(Adapter("eth0"), *late))
 
     accepted, refused = socket.TCP_NODELAY, 9999
-    command = f", or run this after each boot.\n   sudo ip route change {route} rto_min 8ms"
-    assert suggested(refused, f"{others}\n{route} ", 0) == [command]
+    assert suggested(refused, f"{others}\n{route} ", 0) == [", or run this."]
     assert suggested(refused, "", 0) == ["."]
     assert suggested(refused, f"{route} rto_min lock 8ms", 0) == []
     assert suggested(refused, route) == [], "a device alone sends nothing"
