@@ -59,7 +59,7 @@ def device_faults(status: DaemonStatus) -> Iterator[tuple[DeviceFault, Sequence[
 def is_failing(device: MemberStatus, status: DaemonStatus) -> bool:
     """Return whether a fault of its engine keeps the device from working."""
     has_fault = any(row.node == device.node and row.condition in FAULTS for row in status.health)
-    return has_fault or _has_relapsed(device)
+    return has_fault or device.keeps_dying or _has_relapsed(device)
 
 
 def _has_relapsed(device: MemberStatus) -> bool:
@@ -69,6 +69,8 @@ def _has_relapsed(device: MemberStatus) -> bool:
 def _fault(device: MemberStatus, status: DaemonStatus) -> DeviceFault | None:
     if _has_relapsed(device):
         return next((f for cause, f in REPEATED.items() if cause == device.relapse_cause), None)
+    if device.keeps_dying:  # it passes its short test, and dies under real prompts
+        return REPEATED[RelapseCause.DIED]
     conditions = {row.condition for row in status.health if row.node == device.node}
     faults = (fault for condition, fault in ONCE.items() if condition in conditions)
     return next(faults, SLOWING if device.keeps_slowing else None)

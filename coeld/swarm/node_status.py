@@ -152,6 +152,7 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
         computes_nan=here and model.computes_nan,
         lacks_kv_memory=device.lacks_kv_memory,
         requests_max=device.requests_max,
+        requests_per_stage=device.requests_per_stage,
         cut_us=device.cut_us,
         sparing=device.sparing,
         requantize_off=device.requantize_off,
@@ -248,7 +249,7 @@ def _placed(state: Placement, swarm: Swarm) -> RoutesStatus:
     route, content = route_of(swarm, layout, absent), f"{layout.fingerprint} {sorted(absent)}"
     own = next((nodes for nodes in map(ranks, route) if me in nodes and nodes[1:]), [])
     primary = shares((block for stage in route for block in stage), layout.experts)
-    alone = {*layout.replicas}
+    alone = {*layout.replicas, *(n for n, o in swarm.records.items() if o.model.is_burst_replica)}
     if alone and len(layout.holders) == 1:
         alone |= layout.holders
     is_measured = any(offer.model.workload for offer in swarm.records.values())

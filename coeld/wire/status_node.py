@@ -57,7 +57,8 @@ class MemberStatus(Struct, kw_only=True):
     relapse_cause: str = ""
     untested: bool = False
     keeps_slowing: bool = False
-    """These four are of its `RelapseRecord`."""
+    keeps_dying: bool = False
+    """These five are of its `RelapseRecord`."""
     computes_nan: bool = False
     """See `ModelRecord`."""
     lacks_kv_memory: bool = False
@@ -106,6 +107,8 @@ class MemberStatus(Struct, kw_only=True):
     versions: RolloutStatus | None
     takeover_s: float | None = None
     """It needs this long to load its standby blocks from disk."""
+    requests_per_stage: bool = False
+    """`requests_max` applies to each stage of a route, because no limit is configured."""
 
     @property
     def is_present(self) -> bool:

@@ -269,6 +269,11 @@ SITUATIONS = {
     "miscomputed once": (found("wrong"), "degraded: Wrong results were computed on attic.", ""),
     "hangs": (found("hung"), "degraded: The engine of attic makes no progress.", ""),
     "crashed": (found("crashed"), "degraded: The engine of attic has failed", ""),
+    "dies under different requests": (
+        {"node.members": [KITCHEN | {"keeps_dying": True}, ATTIC, GARAGE]},
+        "degraded: The engine of kitchen keeps dying.",
+        "",
+    ),
     "keeps hanging": (
         {"node.members": [KITCHEN | relapsed("hung"), ATTIC, GARAGE]},
         "degraded: The engine of kitchen keeps hanging.",

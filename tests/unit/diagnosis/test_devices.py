@@ -13,7 +13,7 @@ from coeld.ui.commands.status import devices
 from coeld.ui.render.overview import overview
 from coeld.ui.render.watch import picture
 from coeld.wire.status import DaemonStatus, DeviceState
-from tests.harness.situations import DEVICE_STATES, HOUSE
+from tests.harness.situations import DEVICE_STATES, HOUSE, attic, found
 from tests.harness.swarm_status import member
 from tests.harness.verdicts import ATTIC, GARAGE, KITCHEN, NOW, seen, status_of
 
@@ -45,8 +45,9 @@ def test_each_state_is_the_same_everywhere(state: str) -> None:
     assert ("● attic" in narrow) == is_working
 
 
-def test_a_hung_engine_is_failing() -> None:
-    status = status_of({"health": [{"node": ATTIC["node"], "condition": "hung"}]})
+@pytest.mark.parametrize("changes", [found("hung"), attic(keeps_dying=True)])
+def test_an_engine_that_hangs_or_dies_under_requests_is_failing(changes: dict[str, Any]) -> None:
+    status = status_of(changes)
     assert [one.name for one in status.devices if one.state == "failing"] == ["attic"]
 
 
