@@ -17,7 +17,7 @@ from typing import Final
 from coeld.agent.repair.file_check import Damage, FileCheck
 from coeld.agent.repair.replication import Replication
 from coeld.agent.support.tasks import aligned_delay_s, wait_at_most
-from coeld.diagnosis.verdict import DAMAGED
+from coeld.diagnosis.storage import DAMAGED
 from coeld.errors import ModelError
 from coeld.host.disk_threads import in_state_thread
 from coeld.host.places import Places

@@ -91,7 +91,8 @@ def _normalized(row: list[Any], before: Aliases, models: Collection[str]) -> lis
 
     if len(row) < 3:
         return row
-    name, ticket, target, defaults, label, *rest = [*row, *[{}, ""][len(row) - 3 :]]
+    optional: list[Any] = [{}, ""]
+    name, ticket, target, defaults, label, *rest = row + optional[len(row) - 3 :]
     if isinstance(name, str):
         with suppress(CoeldError):
             name, spelling = parse_alias(name)

@@ -22,6 +22,7 @@ from coeld.agent.api.ollama.models import ModelBody, name_in
 from coeld.agent.api.openai.request import read
 from coeld.agent.api.server.gate import RESTRICTED
 from coeld.agent.api.streaming import ALIVE_S, STREAMED
+from coeld.agent.catalogue.alias_rows import alias_rows
 from coeld.agent.catalogue.installer import Installation, Installer, run_job
 from coeld.agent.catalogue.models import Models
 from coeld.agent.support.tasks import wait_at_most
@@ -186,6 +187,7 @@ class Management:
             {
                 "may_manage": RESTRICTED not in request.scope,
                 "installed": installed,
+                "aliases": alias_rows(self._models),
                 "available": [*map(_about, available)],
                 "installation": latest and latest.status(),
             }
