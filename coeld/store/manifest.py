@@ -62,10 +62,10 @@ from coeld.store.tensors import (
 )
 from coeld.store.tile_formats import LOW_BIT_FORMATS
 from coeld.store.vision import Vision
-from coeld.wire.demand import Replaced
+from coeld.wire.demand import STORE_FORMAT_MAX, Replaced
 from coeld.wire.records import VERSION_MAX, Release
 
-FORMATS: Final = (2, 3, 4, 5, 6, 7, 8, 9)
+FORMATS: Final = range(2, STORE_FORMAT_MAX + 1)
 """Format 3 adds tiled matrices and layer specs, format 4 stripes and, with them, bfloat16 routers,
 format 5 layers that differ, format 6 the mechanisms of Qwen4, format 7 types of 1 to 3 bits in
 their own size, format 8 post-norms without experts and suppressed tokens, format 9 per-layer

@@ -12,6 +12,7 @@ from coeld.swarm.deployment.standby import takeover_s
 from coeld.swarm.slot import Placement, Slot
 from coeld.swarm.snapshot import Swarm
 from coeld.swarm.summary import predict, route_of, summary
+from coeld.swarm.update.conflicts import served_models
 from coeld.wire.health import FAULTS
 from coeld.wire.layout import Layout, ranks, shares
 from coeld.wire.offer import Offer
@@ -118,13 +119,17 @@ def _takeovers(state: Placement, swarm: Swarm) -> dict[NodeId, float | None]:
 def _members(slot: Slot, takeovers: dict[NodeId, float | None]) -> list[MemberStatus]:
     """Describe every known device with the slot's model, but with its whole memory budget."""
     me = slot.perception.me
+    models = served_models(m for r in slot.perception.present() for m in r.installed).values()
     rows = [_member(slot.offer_of(me), me.incarnation, Status.ALIVE)]
     for member in slot.perception.membership.members.values():
         record = member.record
         if record is None or not member.seq:  # no record of this incarnation has arrived
             record = DeviceRecord(member.node, member.incarnation, 0)
-        offer = slot.offer_of(record)
-        rows.append(_member(offer, member.incarnation, member.status, member.suspicions))
+        row = _member(slot.offer_of(record), member.incarnation, member.status, member.suspicions)
+        if record.seq:
+            unreadable = (model for model in models if not record.can_read(model))
+            row.unreadable_models = {model.name: model.release.version for model in unreadable}
+        rows.append(row)
     for row in rows:
         row.takeover_s = takeovers.get(row.node)
     return sorted(rows, key=lambda row: row.node)

@@ -134,9 +134,10 @@ class Slot:
 
     def offer_of(self, device: DeviceRecord) -> Offer:
         """Return a device's offer for this slot's model."""
-        if device is self.perception.me:
+        me = self.perception.me
+        if device is me:
             return Offer(device, self.record)
-        return offer_for(self._model_name, device)
+        return offer_for(self._model_name, device, me.installed)
 
     def offers(self) -> tuple[Offer, ...]:
         """Return the offers of all present devices, this one first."""

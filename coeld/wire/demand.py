@@ -20,6 +20,8 @@ VERSION_MAX: Final = 2**31 - 1
 REPLACES_MAX: Final = 8
 """An update names at most so many earlier versions. A device with a still older one keeps it."""
 LABEL_CHARS_MAX: Final = 64
+STORE_FORMAT_MAX: Final = 9
+"""This is the newest store format that this release reads; see coeld.store.manifest."""
 
 Label = Annotated[str, Meta(max_length=LABEL_CHARS_MAX)]
 Counter = Annotated[int, Meta(ge=0, le=COUNTER_MAX)]
@@ -110,6 +112,8 @@ class Installed(Struct, frozen=True, array_like=True):
     has_draft_head: bool = False
     shape: CostShape | None = None
     """Only a chat model has this."""
+    store_format: Counter = 0
+    """A chat model's manifest has this format. 0.5.0 sends none, and reads all up to 9."""
 
     @property
     def kind(self) -> str:

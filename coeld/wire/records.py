@@ -333,6 +333,11 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     """This is the LEVEL of its release."""
     requests_per_stage: bool = False
     """Its `requests_max` applies to each stage of a route, because the owner has set no limit."""
+    store_format_max: Counter = 9
+    """It reads the store formats up to this one. The default describes 0.5.0."""
+
+    def can_read(self, model: Installed) -> bool:
+        return model.store_format <= self.store_format_max
 
     @property
     def relapses(self) -> RelapseRecord:

@@ -109,6 +109,8 @@ class MemberStatus(Struct, kw_only=True):
     """It needs this long to load its standby blocks from disk."""
     requests_per_stage: bool = False
     """`requests_max` applies to each stage of a route, because no limit is configured."""
+    unreadable_models: dict[str, int] = {}
+    """Its release is too old for the store format of these models, in these versions."""
 
     @property
     def is_present(self) -> bool:

@@ -287,5 +287,6 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
         family=manifest.shape.family[:LABEL_CHARS_MAX],
         licence=manifest.licence[:LABEL_CHARS_MAX],
         has_draft_head=manifest.draft_head is not None,
+        store_format=manifest.format,
         replaces=manifest.replaces,
     )

@@ -28,7 +28,8 @@ def fleet_for(model: Installed, records: Collection[DeviceRecord]) -> Fleet:
         hidden=model.hidden,
         **model.shape._asdict(),
     )
-    return fleet_of(demand, participants(demand, map(Offer, records), ()))
+    offers = (Offer(record) for record in records if record.can_read(model))
+    return fleet_of(demand, participants(demand, offers, ()))
 
 
 class TargetSpeed:

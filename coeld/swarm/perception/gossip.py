@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import NodeConfig
+from coeld.wire.demand import STORE_FORMAT_MAX
 from coeld.wire.records import MESSAGE_BYTES_MAX, NO_MODEL, RECORDS_MAX, DeviceRecord, Release
 from coeld.wire.rollout import RolloutProgress
 
@@ -27,6 +28,7 @@ def first_record(node: NodeId, incarnation: int, config: NodeConfig) -> DeviceRe
         spans_off=not config.spans,
         models=(NO_MODEL,),
         coeld_version=config.coeld_version,
+        store_format_max=STORE_FORMAT_MAX,
     )
 
 
