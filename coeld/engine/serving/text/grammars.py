@@ -27,6 +27,7 @@ from coeld.engine.serving.text.literal_rules import GemmaRules, PythonRules
 from coeld.engine.serving.text.param_rules import ParamRules
 from coeld.engine.serving.text.schemas import Schema
 from coeld.engine.serving.text.strings import either, literal
+from coeld.engine.serving.text.unmarked_calls import UnmarkedRules, unmarked_heads
 from coeld.store.capabilities import CHANNEL
 from coeld.wire.requests import OutputFormat
 
@@ -90,7 +91,8 @@ class _Rules:
             free = either(self._text_or_calls()) if expected.tools else self._text_without_calls()
             tags = self._dialect.tags if expected.tools else ()
             answer = self._mentioning(tags) + self._later_thoughts() + free
-            return self._after_reasoning(answer, free_text=True)
+            unmarked = UnmarkedRules(expected, self._lark, self._arguments, self._mark).answers()
+            return self._after_reasoning(either([answer, *unmarked]), free_text=True)
         if expected.required and self._dialect.forced_opening:
             return f"{self._json_call()} {self._rest_of_list()}"
         answers = [] if expected.required else ["@form"]
@@ -138,6 +140,8 @@ class _Rules:
         where calls are JSON, the answer cannot even begin like one."""
         openers = self._dialect.openers
         calls = [f"{TEXT} {either(map(literal, openers))}"]
+        if unmarked := unmarked_heads(self._dialect, self._expected.withheld):
+            calls.append(f"/{SPACE}/ {either(map(literal, unmarked))}")
         if self._dialect.syntax == "json":
             firsts = {"{", "[", *(one[0] for one in openers if one not in self._marks)}
             calls.append(f"/{SPACE}/ {either(map(literal, sorted(firsts)))}")
