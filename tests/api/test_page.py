@@ -22,7 +22,9 @@ from tests.harness.page import (
     new_page,
     wait_for,
 )
+from tests.harness.situations import DEVICE_STATES, HOUSE, UNPLUGGED
 from tests.harness.swarm_status import member, swarm
+from tests.harness.verdicts import status_of
 
 pytestmark = pytest.mark.swarm
 BYTES_MAX = 150_000
@@ -138,7 +140,7 @@ def test_the_picture_shows_who_runs_what_who_is_gone_and_what_nobody_has(
         const way = swarm.groups.map((group) => group[0]?.node ?? null);
         const texts = (of) => [...document.querySelectorAll(of)].map((one) => one.textContent);
         const nobody = document.querySelectorAll(".layer.nobody").length;
-        return [way, swarm.spare, nobody, texts(".device .name"), texts(".dead .figure")];
+        return [way, swarm.spare, nobody, texts(".device .name"), texts(".is-away .figure")];
     }})()"""
     way, spare, nobody, names, dead = page.evaluate(shown)
     assert way == [me] * 10 + [near] * 11 + [None] * 9
@@ -252,7 +254,7 @@ def test_a_group_shows_every_share_and_memory_counts_all_open_models(url: str, p
     }})()"""
     bands, lines, devices, verdict = page.evaluate(shown)
     assert (bands, lines) == (["13.5px", "4.5px"], [large, me])
-    assert devices == [[[], 340], [[0, 1], 340], [[], 340]]
+    assert devices == [[[], 340], [[], 340], [[0, 1], 340]]
     assert verdict == "Loading.40 %, about 5 min left"
 
     drawn = """(async () => {
@@ -293,6 +295,37 @@ def test_the_ring_shows_the_measured_speed_during_an_answer(
     page.goto(url)
     wait_for(page, "document.getElementById('summary').textContent.includes('8.7 tok/s')")
     assert page.text_content("#speed") == "8.7"
+
+
+def test_the_list_of_devices_has_the_states_of_coeld_status(url: str, page: Page) -> None:
+    status: dict[str, object] = {}
+    page.route("**/status*", lambda route: route.fulfill(json=status))
+    for state, changes in DEVICE_STATES.items():
+        status |= status_of(changes).to_json()
+        page.goto(url)
+        title = page.text_content("#devices .title:has(strong:text('attic')) small")
+        assert title.split(" · ")[0] == state
+    del status["devices"]  # as from a member on 0.5.0
+    page.goto(url)
+    assert page.text_content("#devices .title") == "kitchenrunning"
+    assert page.complaints == []
+
+
+def test_a_phone_shows_the_devices_beside_the_ring_and_a_short_banner(
+    url: str, browser: Browser
+) -> None:
+    status = status_of(UNPLUGGED | {"fallbacks": [HOUSE]}).to_json()
+    with new_page(browser, **PHONE) as page:
+        page.route("**/status*", lambda route: route.fulfill(json=status))
+        page.goto(url)
+        page.click("#show-swarm")
+        panel = page.locator("#swarm").bounding_box()
+        last = page.locator("#devices .is-away").bounding_box()
+        assert last["y"] + last["height"] <= panel["y"] + panel["height"]
+        assert page.locator("#verdict").bounding_box()["height"] < PHONE["viewport"]["height"] / 8
+        page.click("#verdict summary")
+        assert "wake kitchen" in page.inner_text("#verdict")
+        assert page.evaluate("document.documentElement.scrollWidth") == 390
 
 
 def test_a_system_prompt_a_text_file_and_an_edit_reach_the_model_and_are_saved(

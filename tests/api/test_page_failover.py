@@ -77,7 +77,7 @@ def test_reasoning_continues_at_a_member_when_the_device_falls_silent(
         assert request["continue_final"]
         assert request["messages"][1]["reasoning"] == reply["reasoning"] == "I will echo"
     assert page.text_content(".notice") == "attic stopped answering, so shed continued."
-    assert page.text_content("#devices .dead strong") == "attic"
+    assert page.text_content("#devices .is-away strong") == "attic"
     assert page.evaluate(WARNS_OF_RELOAD)
     assert page.evaluate("document.getElementById('rescue').checkVisibility()")
 
@@ -120,6 +120,7 @@ def test_a_fallback_starts_an_interrupted_answer_over(pair: Pair, page: Page) ->
     ask(page, "Hello")
     wait_for(page, ANSWERED)
     assert last_message(page)["content"] == "Anew"
+    assert "large became unavailable, so small started" in page.text_content(".notice")
     assert "small, 1 tokens" in page.text_content(".reply")
 
 

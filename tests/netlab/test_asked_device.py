@@ -104,7 +104,7 @@ def test_the_page_finishes_the_same_answer(swarm: Swarm, by_name: bool) -> None:
         ask(page, QUESTION)
         wait_for(page, f"{SHOWN_CHARS} > 100")
         unplugged_s = swarm.unplug(asked)
-        wait_for(page, "document.querySelector('.stale, #devices :is(.suspect, .dead)')")
+        wait_for(page, "document.querySelector('.stale, #devices :is(.is-silent, .is-away)')")
         noticed_s, shown = time.monotonic() - unplugged_s, page.evaluate(SHOWN_CHARS)
         wait_for(page, f"{SHOWN_CHARS} > {shown}")
         pause_s = time.monotonic() - unplugged_s

@@ -84,13 +84,19 @@ const pull = (model) => act("POST", "api/pull", { model, background: true });
 const discard = (model) => act("DELETE", "api/delete", { model });
 const remove = (model) => confirm(`Remove ${model} from all devices?`) && discard(model);
 
+const aliasText = ({ targets: [first, ...fallbacks], answering }) => (fallbacks.length
+  ? `Uses ${first}, and falls back to ${fallbacks.join(", then ")}. ${answering} answers now.`
+  : `Another name for ${first}`);
+
 function draw() {
   byId("catalogue-locked").hidden = catalogue.may_manage;
-  fill("installed", catalogue.installed.flatMap((model) => [
-    { ...model, installed: true },
-    ...model.aliases.map((name) => ({ name, kind: "alias", description: `Another name for ${model.name}`, installed: true })),
+  const { installation, installed, available, aliases = [] } = catalogue;
+  const defaultIsAlias = aliases.some((alias) => alias.default);
+  fill("installed", installed.flatMap((model) => [
+    { ...model, installed: true, default: model.default && !defaultIsAlias },
+    ...aliases.filter(({ answering }) => answering === model.name)
+      .map((alias) => ({ ...alias, kind: "alias", description: aliasText(alias), installed: true })),
   ]));
-  const { installation, installed, available } = catalogue;
   const listed = [...installed, ...available].some(({ name }) => name === installation?.name);
   const other = !listed && (installation?.running || installation?.error) ? [{ name: installation.name }] : [];
   fill("available", [...other, ...available]);

@@ -25,6 +25,9 @@ export const mathml = (tag, properties, children) => filled(document.createEleme
 
 export const byId = (id) => document.getElementById(id);
 
+/** The same width as in page.css. */
+export const phone = matchMedia("(max-width: 46rem)");
+
 /** Copy a text, also where the page came without encryption: there is no navigator.clipboard. */
 export async function copy(text) {
   if (navigator.clipboard) return navigator.clipboard.writeText(text);

@@ -43,11 +43,10 @@ function servedBytes({ model, members }, node) {
   return model.trunk_bytes + narrow * model.narrow_lot_bytes + (serving - narrow) * model.lot_bytes;
 }
 
-function device(status, others, member, layers, groups, links) {
+function device(status, others, { node, name, state, coeld_version: release }, layers, groups, links) {
   const { me, members } = status.node;
-  const { node, name } = member;
-  const here = member.status === "alive" || member.status === "suspect";
-  const twin = !name || members.filter((other) => other.name === name).length > 1;
+  const member = members.find((one) => one.node === node) ?? {};
+  const here = state !== "away" && state !== "incompatible";
   const otherBytes = others.reduce((sum, other) => sum + servedBytes(other.node, node), 0);
   const served = servedBytes(status.node, node) + otherBytes;
   const own = node === me ? status.sensors.heat?.celsius : 0;
@@ -55,8 +54,8 @@ function device(status, others, member, layers, groups, links) {
   const alone = status.node.routes.answering_alone?.includes(node);
   const where = (holds) => groups.flatMap((group, at) => (holds(group, at) ? [at] : []));
   return {
-    node, here, mine: node === me, state: member.status, colour: colourOf(node),
-    name: twin ? `${name} ${node.slice(0, 6)}`.trim() : name,
+    node, name, state, release, here, mine: node === me, colour: colourOf(node),
+    stateClass: `is-${state.replaceAll(" ", "-")}`,
     layers: where((group) => group.length === 1 && computes(group, node)),
     partial: where((group) => group.length > 1 && computes(group, node)),
     standby: where((group, at) => group.length && !computes(group, node) && layers[at].has(node)),
@@ -75,15 +74,9 @@ function device(status, others, member, layers, groups, links) {
   };
 }
 
-/** The devices that gossip knows, the members that only the swarm's list still has, and those of other versions. */
-function everyone({ node, network, bus }) {
-  const all = new Map(node.members.map((member) => [member.node, member]));
-  for (const member of network.members) if (!all.has(member.node)) all.set(member.node, { ...member, status: "dead" });
-  for (const one of [...bus.older ?? [], ...bus.newer ?? []]) {
-    all.set(one.node, { ...one, ...all.get(one.node), status: "incompatible" });
-  }
-  return [...all.values()];
-}
+/** The daemon gives each device's name and state. After a failover, the page may talk to an older member that does not. */
+const everyone = ({ devices, node }) => devices ?? node.members.map((one) =>
+  ({ ...one, name: one.name || one.node, state: { alive: "running", suspect: "silent" }[one.status] ?? "away" }));
 
 /** The model with its speed and context, as `coeld status` words it. */
 function modelLine({ node, engine }) {
@@ -108,7 +101,7 @@ export function facts(status, others = []) {
     model: modelLine(status),
     groups,
     spare: layers.map(couldTakeOver),
-    devices: everyone(status).map((member) => device(status, others, member, layers, groups, links)),
+    devices: everyone(status).map((one) => device(status, others, one, layers, groups, links)),
     layout: node.routes.next ? `preparing ${node.routes.next}` : node.routes.summary ?? "",
     requests: status.requests ?? [],
     running: engine.stats?.requests ?? 0,

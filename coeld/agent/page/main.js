@@ -5,7 +5,7 @@ import { exportChats, importChats } from "./archive.js";
 import { take } from "./attachments.js";
 import { onChange, openCatalogue } from "./catalogue.js";
 import * as chats from "./chats.js";
-import { byId, el } from "./dom.js";
+import { byId, el, phone } from "./dom.js";
 import { draw } from "./log.js";
 import { checkSettings, onSettingsChange, showSettings } from "./settings.js";
 import { look, setBusy } from "./swarm.js";
@@ -14,12 +14,12 @@ import { answer, anyRunning, isRunning, stop } from "./talk.js";
 const MODELS_MS = 3000;
 const NO_ROOM = "This browser has no room for more chats: export them and delete old ones, or this one is lost with the page.";
 const text = byId("text"), send = byId("send"), log = byId("log"), model = byId("model");
-const phone = matchMedia("(max-width: 46rem)");
 const byTouch = matchMedia("(pointer: coarse)");
 let chat = chats.all()[0] ?? chats.begin();
 let waits = false;
 let jumps = false; // to the end of the chat
 let listed = "";
+let hasChosen = false; // until then, the menu follows the default model
 
 // What is shown
 
@@ -134,13 +134,13 @@ function choose(name) {
   if ([...model.options].some((one) => one.value === name && !one.disabled)) model.value = name;
 }
 
-/** The menu is rebuilt only when it changes, which would close it. */
+/** The menu is rebuilt only when it changes, which would close it. The default model is listed first. */
 async function listModels() {
   const data = (await get("v1/models").catch(() => null))?.data;
   const now = JSON.stringify(data?.map(({ id, x_coeld }) => [id, x_coeld.reasoning_switch]));
   if (!data || now === listed) return;
   listed = now;
-  const chosen = model.value || chat.model;
+  const chosen = (hasChosen && model.value) || chat.model;
   const noChat = (one) => one.x_coeld.kind !== "chat";
   model.replaceChildren(...data.map((one) =>
     el("option", { value: one.id, disabled: noChat(one), "data-reasoning": one.x_coeld.reasoning_switch },
@@ -176,6 +176,7 @@ byId("new-chat").addEventListener("click", () => open(chats.begin()));
 byId("open-chats").addEventListener("click", () => document.body.classList.add("chats-open"));
 byId("close-chats").addEventListener("click", () => document.body.classList.remove("chats-open"));
 byId("show-catalogue").addEventListener("click", openCatalogue);
+model.addEventListener("change", () => (hasChosen = true));
 model.addEventListener("change", look);
 model.addEventListener("change", refresh);
 onChange(listModels);

@@ -6,10 +6,18 @@ import { byId, svg } from "./dom.js";
 
 const X = 220, Y = 200, RING = 92, RING_WIDTH = 18, AWAY = 156;
 const LAP_MS = [700, 4000];
+const NAME_LETTERS = 14, CENTRED_LETTERS = 7;
+/** A device in one of these states shows this text in place of its share. */
+const STATE_TEXTS = { paused: "paused", failing: "failing", silent: "silent", away: "away", incompatible: "≠" };
 
 const point = (turn, radius) => [X + radius * Math.sin(turn * 2 * Math.PI), Y - radius * Math.cos(turn * 2 * Math.PI)];
 const at = (turn, radius) => point(turn, radius).map((value) => value.toFixed(1)).join(" ");
-const short = (text, most) => (text.length > most ? `${text.slice(0, most - 1)}…` : text);
+
+/** Cut a long name in the middle, because names often differ only at their ends. */
+function short(name) {
+  const letters = [...name], half = NAME_LETTERS / 2;
+  return letters.length > NAME_LETTERS ? [...letters.slice(0, half), "…", ...letters.slice(1 - half)].join("") : name;
+}
 
 function arc(from, to, radius) {
   const large = to - from > 0.5 ? 1 : 0;
@@ -92,18 +100,27 @@ function spokes({ groups, devices }, where, colour) {
   });
 }
 
+/** A long name beside the ring begins at the bubble's inner edge, so that it grows away from the ring. */
+function nameLabel(name, [x, y], size) {
+  const side = name.length > CENTRED_LETTERS && Math.abs(x - X) > RING ? Math.sign(x - X) : 0;
+  const anchor = side > 0 ? "from-start" : side < 0 ? "from-end" : "";
+  return svg("text", { class: `name ${anchor}`, x: -side * size, y: y < Y ? -size - 8 : size + 16 }, short(name));
+}
+
 function bubble(device, turn, size) {
   const [x, y] = point(turn, AWAY);
-  const hot = device.celsius >= 75 ? "hot" : "";
-  const node = svg("g", { class: `device c${device.colour} ${device.state} ${hot} ${device.trouble && "troubled"}`, "data-node": device.node },
-    svg("title", {}, device.here ? `${device.name}: CPU ${device.load} %` : device.name),
+  const { name, state, here, share, celsius } = device;
+  const hasHeat = here && celsius > 0;
+  const marks = [device.stateClass, celsius >= 75 && "hot", device.trouble && "troubled"].filter(Boolean).join(" ");
+  const node = svg("g", { class: `device c${device.colour} ${marks}`, "data-node": device.node },
+    svg("title", {}, `${name}: ${state}`),
     svg("circle", { r: size, class: "body" }),
-    device.here && svg("circle", {
-      r: size, class: "load", pathLength: 100, "stroke-dasharray": `${device.load} 100`, transform: "rotate(-90)",
+    here && share > 0 && svg("circle", {
+      r: size, class: "share", pathLength: 100, "stroke-dasharray": `${share} 100`, transform: "rotate(-90)",
     }),
-    size > 15 && svg("text", { class: "figure", y: device.celsius ? 0 : 5 }, device.here ? (device.share ? `${device.share}%` : "–") : device.state === "incompatible" ? "≠" : "away"),
-    size > 15 && device.here && device.celsius > 0 && svg("text", { class: "heat", y: 13 }, `${device.celsius}°`),
-    size > 10 && svg("text", { class: "name", y: y < Y ? -size - 8 : size + 16 }, short(device.name, 16)));
+    size > 15 && svg("text", { class: "figure", y: hasHeat ? 0 : 5 }, STATE_TEXTS[state] ?? (share ? `${share}%` : "–")),
+    size > 15 && hasHeat && svg("text", { class: "heat", y: 13 }, `${celsius}°`),
+    size > 10 && nameLabel(name, [x, y], size));
   node.style.transform = `translate(${x.toFixed(1)}px, ${y.toFixed(1)}px)`;
   return node;
 }

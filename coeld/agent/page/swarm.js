@@ -1,7 +1,7 @@
 // The panel beside the chat: looks at /status now and then and shows the swarm, in a picture and in words.
 
 import { currentUrl, get, Refusal } from "./api.js";
-import { byId, el, progressBar, prose } from "./dom.js";
+import { byId, el, phone, progressBar, prose } from "./dom.js";
 import { facts, ranges } from "./facts.js";
 import { deviceName, obstacle, statusFromAny, survivors } from "./failover.js";
 import { HOME } from "./members.js";
@@ -13,6 +13,8 @@ const REQUESTS_SHOWN = 4;
 const count = (number) => number.toLocaleString("en");
 const mb = (bytes) => count(Math.round(bytes / 1e6));
 
+/** The list is rebuilt at every change, so this keeps which devices the reader has folded or unfolded. */
+const unfolded = new Map();
 let busyHere = false;
 let timer = 0;
 let failures = 0;
@@ -72,7 +74,10 @@ function show(swarm) {
   renew("summary", swarm.model, (text) => [text]);
   byId("summary").title = swarm.layout;
   renew("requests", swarm.requests, requests);
-  renew("devices", swarm.devices, (devices) => devices.map(device));
+  renew("devices", swarm.devices, (devices) => {
+    const releases = new Set(devices.map(({ release }) => release).filter(Boolean));
+    return devices.map((one) => device(one, releases.size > 1));
+  });
 }
 
 /** What this device is working on, whoever has asked. */
@@ -95,7 +100,7 @@ export function showVerdict(verdict, findings = []) {
   const ready = verdict.state === "ready";
   document.body.dataset.state = verdict.state;
   byId("verdict").hidden = ready;
-  renew("verdict", ready ? null : verdict, (one) => (one ? verdictNodes(one) : []));
+  renew("verdict", ready ? null : verdict, (one) => (one ? verdictNodes(one, phone.matches && one.state === "degraded") : []));
   renew("ready", ready ? verdict : null, (one) => (one ? verdictNodes(one) : []));
   const further = findings.filter(({ name }) => name !== "swarm" && name !== "device"); // the verdict covers those
   renew("troubles", further, (all) =>
@@ -126,7 +131,6 @@ function lost(error) {
   showVerdict({ state: "unavailable", summary, advice: `${obstacle()} The page keeps trying.`, links });
 }
 
-const STATES = { suspect: "silent", dead: "away", left: "away", incompatible: "incompatible" };
 const LINKS = { cable: "cable", wifi: "Wi-Fi", tunnel: "virtual" };
 
 const linkKind = (path) => path?.address && (path.adapter === "lo" ? "local" : `${LINKS[path.kind]} ${path.adapter}`);
@@ -136,7 +140,7 @@ const diskTraffic = (offload) => (offload?.hit_rate == null ? [] : [
   `${mb(offload.token_read_bytes)} MB read and ${Math.round(offload.token_wait_us / 1000)} ms of disk wait per token`,
 ]);
 
-function device(one) {
+function device(one, showsRelease) {
   const { layers, partial, standby, heldBytes, otherBytes, budgetBytes, onDiskBytes, offload, load, celsius, link, path } = one;
   const lines = [
     [layers.length && `layers ${ranges(layers)}`, partial.length && `a share of layers ${ranges(partial)}`],
@@ -146,8 +150,13 @@ function device(one) {
     [onDiskBytes && `${mb(onDiskBytes)} MB more on disk`, ...diskTraffic(offload)],
     link?.up === false ? ["link down"]
       : [linkKind(path), link?.rtt_us && `${(link.rtt_us / 1000).toFixed(2)} ms`, link?.mb_per_s && `${link.mb_per_s} MB/s`],
+    [showsRelease && one.release && `coeld ${one.release}`],
   ].map((parts) => parts.filter(Boolean).join(" · ")).filter(Boolean);
-  return el("li", { class: `c${one.colour} ${one.state} ${one.trouble && "troubled"}` },
-    el("strong", {}, one.name), el("small", {}, STATES[one.state] ?? (one.mine ? "this device" : one.trouble)),
-    one.here && lines.map((line) => el("span", {}, line)));
+  const facts = [one.state, one.here && one.share && `${one.share} %`, one.mine && "this device", one.trouble];
+  const title = [el("strong", {}, one.name), el("small", {}, facts.filter(Boolean).join(" · "))];
+  const toggle = ({ target }) => unfolded.set(one.node, target.open);
+  return el("li", { class: `c${one.colour} ${one.stateClass} ${one.trouble && "troubled"}` }, one.here
+    ? el("details", { open: unfolded.get(one.node) ?? !phone.matches, toggle },
+      el("summary", { class: "title" }, title), lines.map((line) => el("span", {}, line)))
+    : el("div", { class: "title" }, title));
 }

@@ -59,7 +59,8 @@ async function insist(body, reply, signal, changed) {
         const { delta, finish_reason: reason } = chunk?.choices[0] ?? {};
         const isOutput = reason || delta?.content || delta?.reasoning_content;
         if (isOutput && (writer ??= chunk.model) !== chunk.model) { // a fallback starts over: no answer mixes two models
-          Object.assign(reply, { content: "", reasoning: undefined, notice: undefined });
+          const notice = `${writer} became unavailable, so ${chunk.model} started the answer again.`;
+          Object.assign(reply, { content: "", reasoning: undefined, notice });
           [writer, interruptedAt] = [undefined, ""];
           continue attempts;
         }
@@ -67,7 +68,7 @@ async function insist(body, reply, signal, changed) {
         begun ||= Boolean(isOutput || chunk?.prompt_progress);
         if (begun) delete reply.waiting;
         else if (!delta?.role) reply.waiting = `${body.model ?? "the model"} is being loaded, or is busy with other requests.`;
-        if (begun && interruptedAt) reply.notice = notice(interruptedAt, device);
+        if (begun && interruptedAt) reply.notice = continuedNotice(interruptedAt, device);
         if (chunk) take(chunk, reply, earlier);
         changed();
       }
@@ -86,7 +87,7 @@ async function insist(body, reply, signal, changed) {
   }
 }
 
-const notice = (from, to) =>
+const continuedNotice = (from, to) =>
   (from === to ? `${from} was interrupted, and continued the answer.` : `${from} stopped answering, so ${to} continued.`);
 
 function continuing(body, { content, reasoning }) {
