@@ -14,7 +14,12 @@ from coeld.diagnosis.advice import BROKEN_MODEL, as_sentence
 from coeld.diagnosis.device_faults import device_faults
 from coeld.diagnosis.devices import away, names_text, present
 from coeld.diagnosis.lost_models import lost_models
-from coeld.diagnosis.releases import protocol_split, version_split
+from coeld.diagnosis.releases import (
+    needs_older_member,
+    protocol_split,
+    unreadable_models,
+    version_split,
+)
 from coeld.diagnosis.storage import (
     DAMAGED,
     add_command,
@@ -27,7 +32,7 @@ from coeld.diagnosis.storage import (
 from coeld.wire.status import DaemonStatus, State, Verdict
 from coeld.wire.status_node import MemberStatus
 
-__all__ = ["DAMAGED", "STILL_ANSWERS", "UNLOADED", "decide", "present", "protocol_split"]
+__all__ = ["STILL_ANSWERS", "UNLOADED", "decide", "present", "protocol_split"]
 
 UNLOADED: Final = "the default model was unloaded: the next request opens it"
 STILL_ANSWERS: Final = "The model still answers."
@@ -40,7 +45,8 @@ def decide(status: DaemonStatus, now: float) -> Verdict:
             return failing
         verdict = next(_impairments(status, now), None) or _ready(status)
         lost = [*lost_models(status)]
-        verdict = structs.replace(verdict, summary=" ".join([verdict.summary, *lost]))
+        summary = " ".join([verdict.summary, *lost, *unreadable_models(status)])
+        verdict = structs.replace(verdict, summary=summary)
         if verdict.state == "degraded":
             answers = f"{status.model_name} still answers." if lost else STILL_ANSWERS
             return structs.replace(verdict, advice=f"{answers} {verdict.advice}")
@@ -164,7 +170,7 @@ def _obstacle(status: DaemonStatus) -> Verdict | None:
         return None
     if missing_bytes := status.node.routes.missing_bytes:
         who = "The devices have" if present(status)[1:] else "This device has"
-        return Verdict(
+        return needs_older_member(status) or Verdict(
             "unavailable",
             f"{who} too little memory for {model}.",
             f"{max(1, round(missing_bytes / 1e6)):,} MB are missing. {_more_memory(status)}",

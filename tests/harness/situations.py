@@ -297,6 +297,17 @@ SITUATIONS = {
         "unavailable: This device has too little memory",
         "coeld invite",
     ),
+    "an older member cannot read another model": (
+        {"node.members": [KITCHEN | {"unreadable_models": {"big": 2}}, ATTIC, GARAGE]},
+        "ready: tiny can answer on a swarm of 3 devices. The older release of coeld on kitchen "
+        "cannot read version 2 of big, and takes no share of it until it is upgraded.",
+        "",
+    ),
+    "an older member is needed": (
+        SHORT | {"node.members": [KITCHEN | {"unreadable_models": {"tiny": 1}}, ATTIC, GARAGE]},
+        "unavailable: The older release of coeld on kitchen cannot read tiny, and takes no share",
+        "",
+    ),
     "new version": ({"bus.newer": [ATTIC]}, "degraded: The version of coeld on attic is newer", ""),
     "invalid record": (
         {"bus.ignored": {ATTIC["node"]: "its name is too long"}},
