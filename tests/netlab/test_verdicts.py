@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from coeld.diagnosis.absence import OWN_NETWORK
 from coeld.store.store import Store
 from coeld.wire.status import Verdict
 from lab.daemons.disasters import KINDS, Disaster, Havoc
@@ -81,7 +82,11 @@ def test_a_fault_is_named_until_its_cause_is_mended(devices: list[HomeDevice], k
     havoc.begin(disaster)
     try:
         if expected := VERDICTS[kind]:
-            assert expected[1] in verdict(asked, expected[0]).advice
+            verdict(asked, expected[0])
+            asked.wait(lambda status: expected[1] in status["verdict"]["advice"])
+        if kind == "isolate":
+            own = victim.wait(lambda status: OWN_NETWORK in status["verdict"]["advice"])["verdict"]
+            assert own["command"] == ""
         elif kind == "kill engine":
             victim.wait(lambda status: status["engine"]["restarts"] > restarts)
         elif kind == "loss":
