@@ -1,5 +1,6 @@
 """Gives the verdicts on disks, damaged files and weights that cannot be loaded. No I/O."""
 
+import math
 import re
 import shlex
 from collections.abc import Iterator, Sequence
@@ -46,6 +47,17 @@ def full_disk(status: DaemonStatus, devices: Sequence[MemberStatus]) -> Verdict:
     if status.storage.full and status.storage.reserve_bytes > DeviceSettings().disk_reserve_bytes:
         advice += ", or lower device.disk_free_mb in agent.toml"
     return Verdict("degraded", f"The card or disk of {names_text(devices)} is full.", f"{advice}.")
+
+
+def unstored_fallbacks(status: DaemonStatus) -> Iterator[Verdict]:
+    for alias in status.fallbacks:
+        for model, missing_bytes in alias.not_stored.items():
+            yield Verdict(
+                "degraded",
+                f"This device has no disk space for {model}, the fallback of {alias.shown_name}.",
+                f"If the devices that store {model} go away, it cannot take over. Free "
+                f"{math.ceil(missing_bytes / 1e6):,} MB here, or choose a smaller fallback.",
+            )
 
 
 def damaged_file(state: State, damage: DamageStatus) -> Verdict:

@@ -28,6 +28,7 @@ from coeld.diagnosis.storage import (
     load_failure,
     repair_advice,
     storage_faults,
+    unstored_fallbacks,
 )
 from coeld.wire.status import DaemonStatus, State, Verdict
 from coeld.wire.status_node import MemberStatus
@@ -124,6 +125,7 @@ def _impairments(status: DaemonStatus, now: float) -> Iterator[Verdict]:
             yield Verdict("degraded", summary, as_sentence(link.trouble))
     if full := [one for one in present(status) if one.disk_full]:
         yield full_disk(status, full)
+    yield from unstored_fallbacks(status)
     if error := status.engine.load_trouble:
         yield load_failure(status, "degraded", error)
     if failing := [one for one in present(status) if one.failing]:

@@ -116,6 +116,8 @@ class FallbackStatus(Struct):
     """A fallback has answered so many requests to this device."""
     label: str = ""
     """The owner has given the alias this name, if that differs from its key `name`."""
+    not_stored: dict[str, int] = {}
+    """This device has no room for these fallbacks, and lacks so many bytes of disk for each."""
 
     @property
     def shown_name(self) -> str:

@@ -280,6 +280,11 @@ SITUATIONS = {
         "",
     ),
     "full card": (FULL, "degraded: The card or disk of garage is full.", ""),
+    "no room for the fallback": (
+        {"fallbacks": [HOUSE | {"answering": "big", "not_stored": {"tiny": 2_400_000_000}}]},
+        "degraded: This device has no disk space for tiny, the fallback of me/house.",
+        "",
+    ),
     "large disk reserve": (FULL | {"storage.reserve_bytes": 10**11}, "degraded: The card", ""),
     "store outside the sandbox": (
         READ_ONLY | {"sensors.disk.blocked": True},
