@@ -109,13 +109,13 @@ class ContextTooLong(RequestError):
 
 
 class FatalRequest(RequestError):
-    """The request kills engines; see coeld.wire.deaths."""
+    """The request crashes engines; see coeld.wire.deaths."""
 
     def __init__(self) -> None:
         super().__init__(
-            "This request is refused, because an engine has died twice while computing it. It may "
-            "need too much memory, or meet a bug. Shorten it, or simplify its schema, grammar or "
-            "tools. The devices' logs say how the engines ended.",
+            "This request is refused, because an engine has crashed twice while computing it. It "
+            "probably meets a bug. Shorten it, or simplify its schema, grammar or tools. The "
+            "devices' logs say how the engines ended.",
             code="fatal_request",
         )
 

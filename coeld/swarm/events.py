@@ -116,6 +116,15 @@ class EngineStopped(Event, frozen=True):
     """This is None if it was told to stop."""
     work: Death = ()
     """It was computing this."""
+    has_crashed: bool = False
+    """It has ended by itself. Otherwise it was killed, or its disk has failed."""
+
+
+class SubmissionFailed(SlotEvent, frozen=True):
+    """A request that this device has received has met deaths, and has ended without an answer."""
+
+    trace_id: int
+    content_id: int
 
 
 class KvMemoryReported(Event, frozen=True):

@@ -35,11 +35,13 @@ from coeld.swarm.events import (
     ResourcesSampled,
     SlotEvent,
     StorageChecked,
+    SubmissionFailed,
     Tick,
 )
 from coeld.swarm.health.own_deaths import OwnDeaths
 from coeld.swarm.health.pace import PaceFilter, shares_cpus
 from coeld.swarm.health.probation import Probation
+from coeld.swarm.health.quarantine import Quarantine
 from coeld.swarm.health.relapses import Relapses
 from coeld.swarm.node_status import describe
 from coeld.swarm.perception.gossip import releases
@@ -51,7 +53,7 @@ from coeld.swarm.update.fallbacks import Fallbacks
 from coeld.swarm.update.residency import Residency
 from coeld.wire.copying import updated
 from coeld.wire.demand import Priority
-from coeld.wire.health import FAULTS, HealthTable
+from coeld.wire.health import FAULTS, HealthTable, RelapseRecord
 from coeld.wire.records import LINKS_MAX, Release
 from coeld.wire.status_node import NodeStatus
 
@@ -75,7 +77,8 @@ class Node:
         self.slots = [Slot(self.perception, 0, config)]
         self.relapses = Relapses()
         self._probation = Probation(self.perception, self.relapses, self.slots)
-        self._deaths = OwnDeaths(self.perception, self.relapses)
+        self.quarantine = Quarantine(self.perception)
+        self._deaths = OwnDeaths(self.perception, self.relapses, self.quarantine)
         self._workload_meters: dict[str, WorkloadMeter] = {}
         """An installed model's workload is remembered while it is closed."""
         self._resided_for: object = None
@@ -187,8 +190,16 @@ class Node:
     def _judge(self, now: float) -> None:
         if self.health:
             self._adopt_findings(self.health)
-        deaths = self._deaths.review(now)
-        self._out += self._probation.judge(self.health, deaths, self._pace.keeps_slowing, now)
+        failed = self.quarantine.review(now)
+        self._deaths.review(now)
+        record = RelapseRecord(
+            deaths=self._deaths.latest(has_crashed=True),
+            kills=self._deaths.latest(has_crashed=False),
+            keeps_dying=self._deaths.keeps_dying,
+            keeps_slowing=self._pace.keeps_slowing,
+            failed_submissions=failed,
+        )
+        self._out += self._probation.judge(self.health, record, now)
         if self.health:
             self._share_findings(self.health)
 
@@ -303,6 +314,8 @@ class Node:
         elif isinstance(event, BackendChosen):
             self.slots[event.slot].memory_factor = event.memory_factor
             self._resided_for = None
+        elif isinstance(event, SubmissionFailed):
+            self.quarantine.add_failed(event.trace_id, event.content_id, now)
         elif isinstance(event, SlotEvent):
             self.slots[event.slot].reconsider()
             self.slots[event.slot].take(event, now)
@@ -347,10 +360,10 @@ class Node:
                 self.perception.advertise(updated(me, lacks_kv_memory=lacks_kv_memory))
             case DeviceTested(passed) if self.health:
                 self._out += self._probation.tested(self.health, passed, now)
-            case EngineStopped(cause, work):
+            case EngineStopped(cause, work, has_crashed):
                 self.relapses.cancel_test()
                 if cause:
-                    self._deaths.add(work, self.relapses.add(cause, now), now)
+                    self._deaths.add(cause, work, has_crashed, now)
                 self.perception.advertise(
                     updated(me, data_host="", data_port=0, lacks_kv_memory=False)
                 )

@@ -154,6 +154,7 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
         relapse_cause=device.relapses.cause,
         untested=device.relapses.untested,
         keeps_slowing=device.relapses.keeps_slowing and device.pace.percent < 100,
+        keeps_dying=here and device.relapses.keeps_dying,
         computes_nan=here and model.computes_nan,
         lacks_kv_memory=device.lacks_kv_memory,
         requests_max=device.requests_max,

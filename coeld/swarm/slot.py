@@ -50,7 +50,7 @@ from coeld.swarm.update.holdings import Holdings
 from coeld.swarm.update.release import Rollout
 from coeld.swarm.update.switchover import Switchover
 from coeld.wire.copying import updated
-from coeld.wire.deaths import fatal_requests, suspected_requests
+from coeld.wire.deaths import fatal_requests, stopped_requests, suspected_requests
 from coeld.wire.offer import Offer, offer_for
 from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord
 from coeld.wire.rollout import Versions
@@ -465,7 +465,7 @@ def _route_table(state: Placement, swarm: Swarm) -> RouteTable:
     }
     budget_bytes = max(1, swarm.me.budget_bytes) if swarm.me.device.offload_bytes else 0
     drafting = state.demand.last_layer(state.holdings.draft_head)
-    deaths = [offer.device.relapses.deaths for offer in swarm.present]
+    deaths = [offer.device.relapses.all_deaths for offer in swarm.present]
     return RouteTable(
         state.demand.model,
         state.switchover.layout,
@@ -481,7 +481,8 @@ def _route_table(state: Placement, swarm: Swarm) -> RouteTable:
         late=swarm.late - state.switchover.failover.absent,
         slow=state.switchover.failover.slow,
         works=changed_works(swarm, layout) if (layout := state.switchover.layout) else {},
-        fatal_requests=frozenset(fatal_requests(deaths)),
+        fatal_requests=fatal_requests(offer.device.relapses.deaths for offer in swarm.present),
+        stopped_requests=stopped_requests(deaths),
         suspected_requests=suspected_requests(deaths),
     )
 

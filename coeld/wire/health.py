@@ -12,7 +12,7 @@ from typing import Annotated, Final, NamedTuple
 from msgspec import Meta, Struct
 
 from coeld.ids import NodeId
-from coeld.wire.deaths import Deaths
+from coeld.wire.deaths import Deaths, FailedSubmissions
 
 PING_S: Final = 0.1
 """Pings begin after this much waiting, and are this far apart."""
@@ -106,8 +106,18 @@ class RelapseRecord(Struct, frozen=True, array_like=True):
     unplaced: bool = False
     """Placement takes it only if it cannot do without."""
     deaths: Deaths = ()
+    """These are crashes. A member on 0.5.0 also lists its kills here."""
     keeps_slowing: bool = False
     """It is slow again, and no other program is the cause. That is no relapse, only displayed."""
+    kills: Deaths = ()
+    keeps_dying: bool = False
+    """Different requests have failed because only this device died in their forward passes."""
+    failed_submissions: FailedSubmissions = ()
+    """It was the entry of these; see coeld.swarm.health.quarantine."""
+
+    @property
+    def all_deaths(self) -> Deaths:
+        return self.deaths + self.kills
 
     @property
     def is_wrong(self) -> bool:

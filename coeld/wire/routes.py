@@ -8,8 +8,10 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
+from coeld.errors import CoeldError, EngineGone, FatalRequest
 from coeld.ids import ModelHash, NodeId
 from coeld.sizing.lot_sets import LotSet
+from coeld.wire.deaths import STOPPED
 from coeld.wire.layout import Blocks, Layout
 from coeld.wire.pruning import Schedules
 
@@ -54,7 +56,14 @@ class RouteTable(Struct, frozen=True):
     """These speeds replace the layout's `Participant.work`."""
     fatal_requests: frozenset[int] = frozenset()
     suspected_requests: Mapping[int, int] = {}
-    """coeld.wire.deaths explains these two."""
+    stopped_requests: frozenset[int] = frozenset()
+    """coeld.wire.deaths explains these three."""
+
+    def refusal(self, trace_id: int) -> CoeldError | None:
+        """Return the error of a request that has met too many deaths of engines."""
+        if trace_id in self.fatal_requests:
+            return FatalRequest()
+        return EngineGone(STOPPED) if trace_id in self.stopped_requests else None
 
     @property
     def requantized(self) -> tuple[int, ...]:

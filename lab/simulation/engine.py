@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import signal
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -15,7 +16,6 @@ from coeld.engine.parallel.transport.client import DOUBT_S, PING_IDLE_S
 from coeld.errors import (
     CoeldError,
     Diverged,
-    FatalRequest,
     NotCovered,
     PeerError,
     PeerGone,
@@ -47,7 +47,9 @@ REQUESTS_MAX = 4
 PATIENCE_S = 10.0
 FATAL_TOKEN = 5
 KILLS_COORDINATOR, KILLS_RANKS = "crash the sampler", "crash the kernels"
-"""A request with one of these prompts kills engines at FATAL_TOKEN."""
+"""A request with one of these prompts crashes engines at FATAL_TOKEN."""
+EXHAUSTS_MEMORY = "exhaust the memory"
+"""With this prompt, each rank is killed at that token."""
 ATTEMPTS = itertools.count(1)
 
 
@@ -67,8 +69,8 @@ class _Request:
         at = len(self.tokens)
         return WorkItem(self.ask.relayed.trace_id, self.attempt, at, at + 1, in_pass)
 
-    def kills(self, how: str) -> bool:
-        return (self.ask.prompt, len(self.tokens)) == (how, FATAL_TOKEN)
+    def kills(self, *prompts: str) -> bool:
+        return self.ask.prompt in prompts and len(self.tokens) == FATAL_TOKEN
 
 
 @dataclass
@@ -81,6 +83,9 @@ class Faults:
     """The engine is killed in every pass."""
     dies_in_answers: bool = False
     """It passes its tests, which need less memory."""
+    exit_status: int = -signal.SIGKILL
+    """The engine ends with this in both cases."""
+    cannot_start: bool = False
     disk_stalls: bool = False
     """Each pass waits for an expert on the disk."""
 
@@ -94,12 +99,12 @@ class SimEngine:
         deadline_s: float,
         send: Callable[[events.EngineEvent], None],
         faults: Faults,
-        on_death: Callable[[Death], None],
+        on_death: Callable[[Death, int], None],
     ) -> None:
         self._world, self._device, self._engines, self._send = world, device, engines, send
         self.process = Process()
         self.faults, self._on_death = faults, on_death
-        self.health = HealthTable(device.id, deadline_s, lambda: world.now)
+        self.health = HealthTable(device.id, deadline_s, lambda: device.clock(world.now))
         self.health.on_change = lambda finding: send(events.HealthChanged(finding))
         self._steps, self._board = set[StepCounter](), RouteBoard()
         shape = world.demand.layers, world.demand.experts
@@ -110,6 +115,10 @@ class SimEngine:
         self._ping_until_s: dict[NodeId, float] = {}
         self.process.spawn(self._schedule())
         self.process.spawn(self._ping())
+
+    @property
+    def has_requests(self) -> bool:
+        return bool(self._requests)
 
     def handle(self, command: commands.EngineCommand) -> None:
         match command:
@@ -189,7 +198,7 @@ class SimEngine:
                 nodes = await self._pass(batch) if batch else []
                 for request in filter(self._active.__contains__, batch):
                     if request.kills(KILLS_COORDINATOR):
-                        await self._die((request.work(in_pass=False),))
+                        await self._die((request.work(in_pass=False),), -signal.SIGABRT)
                     self._emit(request, nodes)
                 self._worked_s = self._world.now
             except Diverged as error:
@@ -206,14 +215,14 @@ class SimEngine:
         table, suspected = self._device.table, []
         for request in [*self._active] if table else ():
             request.attempt, trace_id = next(ATTEMPTS), request.ask.relayed.trace_id
-            if trace_id in table.fatal_requests:
-                self._fail(FatalRequest(), request)
+            if refusal := table.refusal(trace_id):
+                self._fail(refusal, request)
             elif len(request.tokens) < table.suspected_requests.get(trace_id, 0):
                 suspected.append(request)
         return suspected[:1] or [*self._active]
 
-    async def _die(self, work: Death) -> None:
-        self._on_death(work)
+    async def _die(self, work: Death, status: int) -> None:
+        self._on_death(work, status)
         await asyncio.sleep(0)
 
     async def _test(self) -> None:
@@ -245,9 +254,12 @@ class SimEngine:
         return nodes
 
     async def _compute(self, batch: Sequence[_Request]) -> None:
-        is_fatal = any(request.kills(KILLS_RANKS) for request in batch)
-        if self.faults.dies or (self.faults.dies_in_answers and batch) or is_fatal:
-            await self._die(tuple(request.work(in_pass=True) for request in batch))
+        work = tuple(request.work(in_pass=True) for request in batch)
+        if self.faults.dies or (self.faults.dies_in_answers and batch):
+            await self._die(work, self.faults.exit_status)
+        for prompt, status in (KILLS_RANKS, -signal.SIGSEGV), (EXHAUSTS_MEMORY, -signal.SIGKILL):
+            if any(request.kills(prompt) for request in batch):
+                await self._die(work, status)
         with self._step() as step:
             while self.faults.hangs or self.faults.disk_stalls:
                 step.wait_limits_s = [] if self.faults.hangs else [DISK_STALL_S]
@@ -258,7 +270,7 @@ class SimEngine:
         for node, engine in engines.items():
             if not engine.process.is_alive and self._reaches(node):
                 raise PeerGone("connection refused", node)
-        is_fatal = any(request.kills(KILLS_RANKS) for request in batch)
+        is_fatal = any(request.kills(KILLS_RANKS, EXHAUSTS_MEMORY) for request in batch)
         passes = {
             node: engine.process.spawn(engine._compute(batch))
             for node, engine in engines.items()

@@ -5,6 +5,7 @@ network, the clock and the engines' passes (lab.simulation.engine) are simulated
 """
 
 import asyncio
+import signal
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -97,7 +98,7 @@ class Member:
         if saved := swarm.saved_relapses.get(self.id):
             device.node.relapses.restore(saved.record, saved.counted_at)
         self.health = device.node.health = client.health
-        self.health.clock, merge = lambda: world.now, self.health.merge
+        self.health.clock, merge = lambda: device.clock(world.now), self.health.merge
         self.health.merge = lambda finding: (swarm.findings.append(finding), merge(finding))
         self._start_engine()
         self._window = RequestWindow()
@@ -112,10 +113,11 @@ class Member:
         self.agent.spawn(self._forwarder.members.run())
         self.agent.spawn(self._watch_engine())
 
-    def ask(self, tokens: int, client: str = "", prompt: str = "") -> Answer:
+    def ask(self, tokens: int, client: str = "", prompt: str = "", **options: Any) -> Answer:
         number = len(self._swarm.answers)
         ticket, prompt = Ticket(client, number), prompt or str(number)
-        answer = Answer(self, GenerationRequest(prompt=prompt, max_tokens=tokens, ticket=ticket))
+        ask = GenerationRequest(prompt=prompt, max_tokens=tokens, ticket=ticket, **options)
+        answer = Answer(self, ask)
         answer.task = self.agent.spawn(self._answer(answer))
         self._swarm.answers.append(answer)
         return answer
@@ -129,15 +131,20 @@ class Member:
         self.agent.stall(for_s)
         self.device.stalls = SimStalls(1e9, begins=world.now, ends=world.now + for_s)
 
+    def suspend(self, for_s: float) -> None:
+        self._swarm.world.suspend(self.device, for_s)
+        self.agent.suspend(for_s)
+        self.engine.process.suspend(for_s)
+
     def kill(self) -> None:
         self.agent.kill()
         self.engine.process.kill()
         self._swarm.world.crash(self.device)
 
-    def kill_engine(self, work: Death = ()) -> None:
+    def kill_engine(self, work: Death = (), status: int = -signal.SIGKILL) -> None:
         if self.engine.process.is_alive:
             self.engine.process.kill()
-            self.agent.spawn(self._restart_engine(work))
+            self.agent.spawn(self._restart_engine(work, status))
 
     def _start_engine(self) -> None:
         swarm, client = self._swarm, self._client
@@ -156,11 +163,14 @@ class Member:
         for finding in self.health.current():
             client._send(SetHealth(finding))
 
-    async def _restart_engine(self, work: Death) -> None:
+    async def _restart_engine(self, work: Death, status: int) -> None:
         self.engine_deaths += 1
         self._swarm.world._empty(self.device)
-        self._client._gone(work)
+        self._client._gone(work, status)
         await asyncio.sleep(RESTART_S[0] + ENGINE_START_S)
+        while self.faults.cannot_start:
+            self._client._gone((), 1)
+            await asyncio.sleep(RESTART_S[1])
         self._start_engine()
         self._swarm.world.start_engine(self.device, self.device.life)
 
@@ -187,7 +197,7 @@ class Member:
             answer.error = error
 
 
-class _Connection:
+class SimConnection:
     """Stands in for an HttpConnection, and calls the other member's ASGI application."""
 
     has_old_key = is_on_old_path = False
@@ -327,7 +337,7 @@ class ServingSwarm:
             await scene(self)
 
         with (
-            patch.object(members, "HttpConnection", partial(_Connection, self.world)),
+            patch.object(members, "HttpConnection", partial(SimConnection, self.world)),
             asyncio.Runner(debug=False, loop_factory=partial(VirtualLoop, self.world)) as runner,
         ):
             runner.run(main())

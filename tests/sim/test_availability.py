@@ -1,6 +1,7 @@
 """If the running devices that compute correctly can hold the model, requests are answered."""
 
 import asyncio
+from itertools import product
 from random import Random
 
 import pytest
@@ -58,8 +59,14 @@ def test_no_count_of_relapses_costs_an_answer(fleet: str, seed: int) -> None:
     swarm.run(scene)
 
 
-@pytest.mark.parametrize("prompt", [KILLS_COORDINATOR, KILLS_RANKS])
-@pytest.mark.parametrize(("count", "layers"), [(1, 13), (3, 5), (4, 10)])
+@pytest.mark.parametrize(
+    ("count", "layers", "prompt"),
+    [
+        (1, 13, KILLS_COORDINATOR),
+        *product([3], [5], [KILLS_COORDINATOR, KILLS_RANKS]),
+        *product([4], [10], [KILLS_COORDINATOR, KILLS_RANKS]),
+    ],
+)
 def test_a_fatal_request_ends_only_itself_and_blames_nobody(count, layers, prompt) -> None:
     async def scene(swarm) -> None:
         members = await swarm.roles()
@@ -74,8 +81,8 @@ def test_a_fatal_request_ends_only_itself_and_blames_nobody(count, layers, promp
         deaths = sum(member.engine_deaths for member in members)
         if prompt == KILLS_COORDINATOR:
             assert deaths == 2
-        else:  # all ranks die at once, and a lone device cannot tell the request from its own fault
-            assert deaths <= 2 * (count if count > 1 else 3)
+        else:  # all ranks die at once
+            assert deaths <= 2 * count
 
     run(scene, count, layers=layers)
 

@@ -78,6 +78,16 @@ TRACEBACK_S: Final = 0.2
 """A hung engine gets this long to log where its threads are."""
 KILLED: Final = (-signal.SIGKILL, -signal.SIGTERM)
 """These exit statuses show that an engine did not end by itself."""
+CRASH_SIGNALS: Final = (
+    signal.SIGSEGV,
+    signal.SIGABRT,
+    signal.SIGFPE,
+    signal.SIGILL,
+    signal.SIGTRAP,
+)
+"""An engine causes these itself. SIGBUS is not among them: it shows that a disk has failed."""
+EXIT_S: Final = 1.0
+"""The exit status follows the end of an engine's socket within this time, unless a disk stalls."""
 
 log = logging.getLogger(__name__)
 
@@ -244,6 +254,9 @@ class EngineClient:
                 while (event := await receive_event(process)) is not None:
                     self._handle(event)
                 watch.cancel()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(EXIT_S):
+                    await process.process.wait()
         except* FrameError as group:
             log.error("the engine sent a malformed event: %s", group.exceptions[0])
         except* StartError:
@@ -253,7 +266,8 @@ class EngineClient:
         finally:
             self._process = None
             self._stats_queries.clear()
-            self._gone(unpack_work(os.pread(work_log_fd, LOG_BYTES, 0)))
+            work = unpack_work(os.pread(work_log_fd, LOG_BYTES, 0))
+            self._gone(work, process.process.returncode)
             _log_exit(await process.stop(), self._was_killed)
 
     async def _watch(self, process: Child) -> None:
@@ -283,8 +297,8 @@ class EngineClient:
         self._send(Ping())
         return not why
 
-    def _gone(self, work: Death) -> None:
-        """Fail all requests and notify the node, without waiting for the process to end."""
+    def _gone(self, work: Death, status: int | None) -> None:
+        """Fail all requests and notify the node. `status` is None if the process has not ended."""
         text = (
             "the engine process died while it answered; a new one is being started. Ask again in a "
             "few seconds."
@@ -304,7 +318,7 @@ class EngineClient:
         was_started, self._address = self._address, None
         if was_started:
             cause = RelapseCause.HUNG if self._was_killed else RelapseCause.DIED
-            self._emit(EngineStopped(None if _is_stopping() else cause, work))
+            self._emit(EngineStopped(None if _is_stopping() else cause, work, _has_crashed(status)))
 
     async def _expect_ready(self, process: Child) -> bool:
         """Return False if the engine was killed from outside, so that another one may start.
@@ -404,6 +418,10 @@ async def _first_event(process: Child) -> events.EngineEvent | None:
 def _is_stopping() -> bool:
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
+
+
+def _has_crashed(status: int | None) -> bool:
+    return status is not None and (status > 0 or -status in CRASH_SIGNALS)
 
 
 def _log_exit(status: int, was_killed: bool) -> None:

@@ -40,11 +40,12 @@ from coeld.ids import NodeId
 from coeld.settings.engine import EngineSettings
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.kv_bits import chosen_kv_bits
-from coeld.swarm.events import NanConfirmed, Used
-from coeld.swarm.health.quarantine import Quarantine
+from coeld.swarm.events import NanConfirmed, SubmissionFailed, Used
+from coeld.swarm.health.quarantine import content_id
+from coeld.swarm.health.restarts import RestartBudget
 from coeld.swarm.node import Node
 from coeld.swarm.summary import Prediction
-from coeld.wire.deaths import ID_BITS, fatal_requests
+from coeld.wire.deaths import ID_BITS, STOPPED, Deaths, fatal_requests, stopped_requests
 from coeld.wire.health import WAIT_S_MAX, Condition, HealthTable
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.stats import RequestCounts
@@ -62,8 +63,6 @@ from coeld.wire.requests import (
 FAILURES_MAX: Final = 2
 """After so many coordinators have failed in a row, the entry answers: the request may be the
 cause."""
-RESTARTS_MAX: Final = 3
-"""A request waits so often in a row for engines to restart, each time for up to WAIT_S_MAX."""
 GOSSIP_S: Final = 0.5
 """The news of an engine's death has normally arrived long before this time."""
 POLL_S: Final = 0.02
@@ -85,8 +84,8 @@ class _Job:
     trace_id: int = field(default_factory=lambda: secrets.randbits(ID_BITS))
     failures: dict[NodeId, CoeldError] = field(default_factory=dict)
     """These coordinators have failed or declined since the last token."""
-    restarts: int = 0
-    """It has waited so often for engines since then."""
+    restarts: RestartBudget | None = None
+    """This is None unless it has waited for engines since then."""
 
 
 class Forwarder:
@@ -107,7 +106,6 @@ class Forwarder:
         self.counts = RequestCounts()
         """Counts what the engine does not: relayed requests and their tokens."""
         self.chooser = Chooser(self.me, self.members, self.ledger)
-        self._quarantine = Quarantine()
         self._speeds: dict[int, tuple[object, dict[NodeId, Prediction]]] = {}
         """Holds the candidates of each slot, with the inputs that they were computed from."""
 
@@ -122,7 +120,7 @@ class Forwarder:
         await self._wait(lambda: bool(client.model) or not self._is_recovering(client), WAIT_S_MAX)
         if client.model is None or client.serves is None:
             raise client.not_ready()
-        self._quarantine.check(client.model.model, ask, self._health.clock())
+        self._node.quarantine.check(client.model.model, ask, self._health.clock())
         has_others, pinned = bool(self._node.perception.present()[1:]), self._pinned(ask)
         outline = outline_of(ask) if has_others else RequestOutline(0, 0)
         can_forward = has_others and protocol.can_carry(pinned)
@@ -134,9 +132,26 @@ class Forwarder:
             utc_offset_s=time.localtime().tm_gmtoff,
             trace_id=job.trace_id,
         )
-        async with contextlib.aclosing(self._relayed(job, Continuation(pinned, limits))) as events:
-            async for event in events:
-                yield self._named(event) if isinstance(event, Done) else event
+        events = self._relayed(job, Continuation(pinned, limits))
+        try:
+            async with contextlib.aclosing(events):
+                async for event in events:
+                    yield self._named(event) if isinstance(event, Done) else event
+        except Unavailable:
+            self._report_failure(job)
+            raise
+        except asyncio.CancelledError:
+            if job.restarts:  # the client has given up before this device
+                self._report_failure(job)
+            raise
+
+    def _report_failure(self, job: _Job) -> None:
+        deaths = (death for own in self._all_deaths() for death in own)
+        if any(item.trace_id == job.trace_id for death in deaths for item in death):
+            job.client.emit(SubmissionFailed(job.trace_id, content_id(job.model.model, job.ask)))
+
+    def _all_deaths(self) -> list[Deaths]:
+        return [record.relapses.all_deaths for record in self._node.perception.present()]
 
     def prepare(self, client: ModelClient) -> None:
         """Have the engine get ready if this device is a coordinator, or the successor of one."""
@@ -204,7 +219,7 @@ class Forwarder:
                         if isinstance(event, TokensSent):
                             self.counts.tokens += len(event.tokens)
                             self._blame(job)
-                            job.failures, job.restarts = {}, 0
+                            job.failures, job.restarts = {}, None
                         if shown := continuation.take(event, self._health.clock()):
                             self._count(job, shown, continuation)
                             yield shown
@@ -227,7 +242,7 @@ class Forwarder:
         """Raise if the request or the model is the cause, since another attempt would fail too."""
         present = self._node.perception.present
 
-        def fatal() -> dict[int, bool]:
+        def fatal() -> frozenset[int]:
             return fatal_requests(record.relapses.deaths for record in present())
 
         def is_known_dead() -> bool:
@@ -237,10 +252,12 @@ class Forwarder:
             await self._wait(is_known_dead, GOSSIP_S)
         elif isinstance(error, FatalRequest):
             await self._wait(lambda: job.trace_id in fatal(), GOSSIP_S)
-        if fatal().get(job.trace_id):
-            self._quarantine.add(job.model.model, job.ask, self._health.clock())
+        if job.trace_id in fatal():
+            self._node.quarantine.add_fatal(job.model.model, job.ask, self._health.clock())
         if job.trace_id in fatal() or isinstance(error, FatalRequest):
             raise FatalRequest
+        if job.trace_id in stopped_requests(self._all_deaths()):
+            raise EngineGone(STOPPED)
         wrong = (each for each in job.failures.values() if isinstance(each, WrongResult))
         if len(nodes := {node for each in wrong for node in each.nodes or ()}) > 1:
             job.client.emit(NanConfirmed())
@@ -264,9 +281,12 @@ class Forwarder:
             return has_coordinator and slot.ready and not slot.lacks_memory
 
         has_died = any(map(_is_death, job.failures.values()))
-        if job.restarts >= RESTARTS_MAX or not (has_died or self._is_recovering(job.client)):
+        if not (has_died or self._is_recovering(job.client)):
             return False
-        job.failures, job.restarts = {}, job.restarts + 1
+        job.restarts = job.restarts or RestartBudget(job.trace_id, self._health.clock())
+        if not job.restarts.take(self._node.perception.present(), self._health.clock()):
+            return False
+        job.failures = {}
         await self._wait(lambda: job.client.is_stopped, GOSSIP_S)
         return await self._wait(
             lambda: is_served() or not self._is_recovering(job.client), WAIT_S_MAX

@@ -12,18 +12,20 @@ from coeld.wire.deaths import pack_work
 
 def take_batch(plan: BatchPlan, draft: list[int], shared_tag: int) -> Batch:
     """Take the planned tokens from their requests, where they now count as scheduled."""
-    segments, tops, floors = [], [], []
+    segments, tops, floors, items = [], [], [], []
     for request, count in plan.counts.items():
         if request.tag != shared_tag:
             request.make_private()
         segment = request.segment(count, draft)
         segments.append(segment)
+        stop = segment.position + len(segment.keys)
+        items.append(request.work(stop, in_pass=True, first=segment.position))
         if segment.outputs:
             tops.append(request.top)
             floors.append(request.sampler.floor)
     top = max(tops) if tops and all(tops) else 0  # 0 means all logits
     floor = LogitFloor._make(map(max, zip(*floors, strict=True))) if top else NO_FLOOR  # the lowest
-    work = pack_work(each.work(each.scheduled + len(draft), in_pass=True) for each in plan.counts)
+    work = pack_work(items)
     return Batch(segments, plan.considered[0].wants_logits, top, plan.error, work=work, floor=floor)
 
 

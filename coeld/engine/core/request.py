@@ -169,9 +169,11 @@ class Request:
         prefilled = min(self.reached, len(self.prompt)) - (self.stats.reused or 0)
         return self.stats.prefill_s * self.reached / max(REPLAY_TOKENS_MIN, prefilled)
 
-    def work(self, stop: int, in_pass: bool) -> WorkItem:
-        """Describe its work up to a position. A replay counts as work on its first new token."""
-        first = len(self.tokens) - 1 if self.generated else min(self.reached, len(self.tokens) - 1)
+    def work(self, stop: int, in_pass: bool, first: int | None = None) -> WorkItem:
+        """Describe its work on a range of positions, by default from its first new token on."""
+        if first is None:
+            last = len(self.tokens) - 1
+            first = last if self.generated else min(self.reached, last)
         attempt = (self.sequence or 0) % (1 << ID_BITS)
         return WorkItem(self.trace_id, attempt, first, max(first + 1, stop), in_pass)
 

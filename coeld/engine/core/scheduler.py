@@ -45,7 +45,6 @@ from coeld.errors import (
     CacheFull,
     CoeldError,
     EngineGone,
-    FatalRequest,
     Overflowed,
     PeerBusy,
     PeerError,
@@ -172,8 +171,8 @@ class Scheduler:
             for request in [*self.active]:
                 stop = table.suspected_requests.get(request.trace_id, 0)
                 request.is_suspected = request.computed < stop
-                if request.trace_id in table.fatal_requests:
-                    self._end(request, FatalRequest())
+                if refusal := table.refusal(request.trace_id):
+                    self._end(request, refusal)
 
     def _boundary(self, request: Request, drafted: int = 0) -> RequestBoundary:
         work = request.work(request.computed + drafted, in_pass=False)

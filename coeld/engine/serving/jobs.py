@@ -40,7 +40,7 @@ from coeld.engine.serving.text.tokenizer import (
     encoded,
 )
 from coeld.engine.serving.vision.images import Files, expanded
-from coeld.errors import BadRequest, CoeldError, FatalRequest, NoModel, Unavailable
+from coeld.errors import BadRequest, CoeldError, NoModel, Unavailable
 from coeld.wire.deaths import ID_BITS, WorkItem
 from coeld.wire.ipc.commands import (
     DetokenizeText,
@@ -137,8 +137,8 @@ class JobRunner:
             relayed = command.ask.relayed if isinstance(command, Generate) else None
             model = self._ready_model(relayed is not None and relayed.prompt_crc is not None)
             work, table = _work_of(command), model.board.table
-            if table and work.trace_id in table.fatal_requests:
-                raise FatalRequest
+            if table and (refusal := table.refusal(work.trace_id)):
+                raise refusal
             self._step(self._job_for(command, model, reply, work.trace_id), model, reply, work)
 
     def _job_for(self, command: SlotRequest, model: OpenModel, reply: Reply, trace_id: int) -> Job:

@@ -17,7 +17,6 @@ from coeld.swarm.health.relapses import Relapses
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.slot import Slot
 from coeld.wire.copying import updated
-from coeld.wire.deaths import Deaths
 from coeld.wire.health import (
     BACKOFF_STEPS,
     GOSSIPED,
@@ -36,10 +35,9 @@ class Probation:
         self._perception, self._relapses, self._slots = perception, relapses, slots
         self._weighed_for: object = None
 
-    def judge(
-        self, health: HealthTable | None, deaths: Deaths, keeps_slowing: bool, now: float
-    ) -> list[Effect]:
-        """Count a new finding of a wrong result, and advertise the count."""
+    def judge(self, health: HealthTable | None, others: RelapseRecord, now: float) -> list[Effect]:
+        """Count a new finding of a wrong result, and advertise the count. `others` holds the fields
+        that the other rules decide."""
         relapses, me = self._relapses, self._perception.me
         if health and me.origin in health.having(Condition.WRONG) and not relapses.record.is_wrong:
             relapses.add(RelapseCause.WRONG, now)
@@ -50,8 +48,12 @@ class Probation:
             health.note(me.origin, condition, GOSSIPED[condition])
         is_waiting = relapses.is_barred(now) and not relapses.is_wanted
         unplaced = is_waiting and self._leaves_layouts()
-        record = RelapseRecord(
-            record.count, record.cause, record.untested, unplaced, deaths, keeps_slowing
+        record = updated(
+            others,
+            count=record.count,
+            cause=record.cause,
+            untested=record.untested,
+            unplaced=unplaced,
         )
         if record == me.relapses:
             return []

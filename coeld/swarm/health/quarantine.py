@@ -1,32 +1,82 @@
-"""Remembers the requests that have killed engines, so that a client's retry kills no more."""
+"""Refuses the requests that have ended engines, so that a client's retries end no more. Pure.
+
+The entry of a fatal request (coeld.wire.deaths) refuses it with 400 for REMEMBER_S. Any other
+request may be sent again. If two of its submissions have met deaths and ended without an answer,
+all members refuse it with 503 for REFUSAL_S. Submissions that were answered do not count: otherwise
+one dying device would get requests refused that the others can answer.
+"""
 
 import hashlib
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from coeld.errors import FatalRequest
+from coeld.errors import EngineGone, FatalRequest
 from coeld.ids import ModelHash
-from coeld.wire.deaths import REMEMBER_S
+from coeld.swarm.perception.gossiping import Perception
+from coeld.wire.deaths import (
+    FAILED_MAX,
+    ID_BITS,
+    REMEMBER_S,
+    STOPPED,
+    FailedSubmission,
+    FailedSubmissions,
+)
 from coeld.wire.fair_queue import NO_TICKET
 from coeld.wire.requests import GenerationRequest
 
 REQUESTS_MAX: Final = 256
+"""An entry remembers this many fatal requests."""
+REFUSAL_S: Final = 300.0
+
+
+class _Failure(NamedTuple):
+    submission: FailedSubmission
+    at: float
 
 
 class Quarantine:
-    def __init__(self) -> None:
-        self._until_s: dict[bytes, float] = {}
+    def __init__(self, perception: Perception) -> None:
+        self._perception = perception
+        self._fatal_until: dict[bytes, float] = {}
+        self._failures: list[_Failure] = []
 
-    def add(self, model: ModelHash, ask: GenerationRequest, now_s: float) -> None:
-        self._until_s[_digest(model, ask)] = now_s + REMEMBER_S
+    def add_fatal(self, model: ModelHash, ask: GenerationRequest, now: float) -> None:
+        self._fatal_until[_digest(model, ask)] = now + REMEMBER_S
 
-    def check(self, model: ModelHash, ask: GenerationRequest, now_s: float) -> None:
-        """Raises FatalRequest."""
-        latest = [*self._until_s.items()][-REQUESTS_MAX:]
-        self._until_s = {digest: until_s for digest, until_s in latest if now_s < until_s}
-        if self._until_s and _digest(model, ask) in self._until_s:
+    def add_failed(self, trace_id: int, content: int, now: float) -> None:
+        is_repeated = any(each.content_id == content for each in self.all_failed())
+        self._failures.append(_Failure(FailedSubmission(trace_id, content, is_repeated), now))
+
+    def review(self, now: float) -> FailedSubmissions:
+        """Return the failed submissions to gossip."""
+        self._failures = [
+            _Failure(each if now < at + REFUSAL_S else replace(each, refuses=False), at)
+            for each, at in self._failures[-FAILED_MAX:]
+            if now < at + REMEMBER_S
+        ]
+        return tuple(each.submission for each in self._failures)
+
+    def all_failed(self) -> list[FailedSubmission]:
+        """Return the failed submissions of all present members."""
+        others = self._perception.present()[1:]
+        theirs = (each for record in others for each in record.relapses.failed_submissions)
+        return [*(each.submission for each in self._failures), *theirs]
+
+    def check(self, model: ModelHash, ask: GenerationRequest, now: float) -> None:
+        """Raises FatalRequest and EngineGone."""
+        latest = [*self._fatal_until.items()][-REQUESTS_MAX:]
+        self._fatal_until = {digest: until for digest, until in latest if now < until}
+        if self._fatal_until and _digest(model, ask) in self._fatal_until:
             raise FatalRequest
+        refused = {each.content_id for each in self.all_failed() if each.refuses}
+        if refused and content_id(model, ask) in refused:
+            raise EngineGone(STOPPED)
+
+
+def content_id(model: ModelHash, ask: GenerationRequest) -> int:
+    """The seed is left out: it changes no need for memory, and some clients draw one each time."""
+    return int.from_bytes(_digest(model, replace(ask, seed=None))[: ID_BITS // 8])
 
 
 def _digest(model: ModelHash, ask: GenerationRequest) -> bytes:

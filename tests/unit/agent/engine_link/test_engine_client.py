@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import resource
 import signal
 import time
 from collections.abc import AsyncIterator
@@ -94,6 +95,22 @@ def test_a_models_stats_are_never_the_reply_to_another_query(tiny_store) -> None
             late = await swarm.engine.stats(0)
             os.kill(swarm.engine.pid, signal.SIGCONT)
             assert late.steps == "fake"
+
+    asyncio.run(main())
+
+
+def test_only_a_signal_that_an_engine_causes_itself_is_a_crash(tiny_store, monkeypatch) -> None:
+    monkeypatch.setattr(engine_client, "RESTART_S", (0.0, 0.0))
+    has_crashed = {signal.SIGKILL: False, signal.SIGBUS: False, signal.SIGSEGV: True}
+
+    async def main() -> None:
+        async with started(tiny_store) as swarm:
+            for number in has_crashed:
+                resource.prlimit(swarm.engine.pid, resource.RLIMIT_CORE, (0, 0))
+                os.kill(swarm.engine.pid, number)
+                await until_async(lambda before=[*swarm.opened]: swarm.opened != before)
+            stops = [each for each in swarm.events if isinstance(each, EngineStopped)]
+            assert [each.has_crashed for each in stops] == [*has_crashed.values()]
 
     asyncio.run(main())
 

@@ -1,11 +1,13 @@
 """Whatever is raised for one request ends only that request."""
 
 from concurrent.futures import Future
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from coeld.engine.core.batch_inputs import take_batch
 from coeld.engine.core.prompt_images import EncodedImage, PlacedImage, PromptImages
 from coeld.engine.core.request import Request
 from coeld.engine.model.activity import Activity
@@ -14,8 +16,8 @@ from coeld.engine.model.work_log import WORK_LOG
 from coeld.engine.serving.conversations.recall import Recall
 from coeld.engine.serving.conversations.turns import TurnTracker
 from coeld.engine.serving.jobs import JobRunner
-from coeld.errors import BadRequest, FatalRequest, InternalError, Overloaded
-from coeld.wire.deaths import WorkItem, fatal_requests, suspected_requests, unpack_work
+from coeld.errors import BadRequest, EngineGone, FatalRequest, InternalError, Overloaded
+from coeld.wire.deaths import WorkItem, unpack_work
 from coeld.wire.ipc.commands import Generate
 from coeld.wire.requests import GenerationRequest, Message
 from lab.engines.span_devices import A, B, gathered, table
@@ -102,38 +104,21 @@ def test_the_work_log_shows_each_batch_and_a_suspect_runs_alone(device) -> None:
         return embed(tokens)
 
     asked.model.runner.embed = watched
-    asked.follow(replace(table([asked]), suspected_requests={2: 9}, fatal_requests=frozenset({4})))
-    errors = [errors_of(asked.submit(3, trace_id=number)) for number in (1, 2, 3, 4)]
+    ended = {"fatal_requests": frozenset({4}), "stopped_requests": frozenset({4, 5})}
+    asked.follow(replace(table([asked]), suspected_requests={2: 9}, **ended))
+    errors = [errors_of(asked.submit(3, trace_id=number)) for number in (1, 2, 3, 4, 5)]
     asked.finish()
     assert [sorted(each) for each in seen] == [[1, 3], [2], [1, 2, 3], [1, 2, 3]]
-    assert (errors, unpack_work(WORK_LOG.memory[:])) == ([[], [], [], [FatalRequest]], ())
+    assert errors == [[], [], [], [FatalRequest], [EngineGone]]
+    assert not unpack_work(WORK_LOG.memory[:])
 
 
-def test_a_replay_is_no_second_attempt_at_tokens_that_were_passed(device) -> None:
-    asked = device(A)
+def test_the_work_log_shows_the_positions_that_a_replay_computes(device) -> None:
+    asked, seen = device(A), []
     request = asked.until(asked.submit(trace_id=1), 3)
-    early = request.work(len(request.tokens), in_pass=True)
-    for generated, repeats in (3, True), (4, False):
-        asked.until(request, generated)
-        assert request.work(4, in_pass=True)._replace(attempt=0).repeats(early) == repeats
-
-
-def death(attempt: int, position: int, *trace_ids: int, in_pass: bool = True):
-    return tuple(WorkItem(each, attempt, position, position + 1, in_pass) for each in trace_ids)
-
-
-@pytest.mark.parametrize(
-    ("by_device", "fatal", "suspected"),
-    [
-        ([[death(1, 5, 7)], [death(2, 5, 7)]], {7: True}, {}),
-        ([[death(1, 5, 7), death(2, 5, 7)]], {7: False}, {}),
-        ([[death(1, 5, 7, in_pass=False), death(2, 5, 7, in_pass=False)]], {7: True}, {}),
-        ([[death(1, 5, 7)], [death(1, 5, 7)]], {}, {}),
-        ([[death(1, 5, 7)], [death(2, 6, 7)]], {}, {}),
-        ([[death(1, 5, 7, 8)], [death(2, 5, 7, 8)]], {}, {7: 6, 8: 6}),
-        ([[death(1, 5, 7, 8)], [death(2, 5, 8)]], {8: True}, {7: 6, 8: 6}),
-    ],
-    ids=["two devices", "one device", "its grammar", "at once", "progress", "batched", "isolated"],
-)
-def test_which_deaths_make_a_request_fatal(by_device, fatal, suspected) -> None:
-    assert (fatal_requests(by_device), suspected_requests(by_device)) == (fatal, suspected)
+    request.close()
+    request.open(7, [0], None)
+    for count in 2, len(request.tokens) - 2:
+        plan = SimpleNamespace(counts={request: count}, considered=[request], error=0.0)
+        seen += unpack_work(take_batch(plan, [], request.tag).work)
+    assert seen == [WorkItem(1, 7, 0, 2, True), WorkItem(1, 7, 2, len(request.tokens), True)]
