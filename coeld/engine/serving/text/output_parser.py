@@ -28,6 +28,7 @@ from coeld.engine.serving.text.dialects import (
     MESSAGE,
     Expected,
 )
+from coeld.engine.serving.text.unmarked_calls import unmarked_heads
 from coeld.store.capabilities import CHANNEL, THINKING
 
 Kind = Literal["text", "reasoning"]
@@ -226,14 +227,17 @@ def _plain(source: _Source, expected: Expected) -> Steps:
         if (yield from _peek(source, openers)):
             return
         openers = ()
+    at_start = expected.thoughts or not thought  # as the grammar sees it
+    heads = unmarked_heads(expected.dialect, expected.tools) if openers and at_start else ()
+    if heads and (yield from _peek(source, heads)):
+        return
     if openers and expected.dialect.token_only:
         yield from _until_token(source, "text", openers[0])
         return
-    at_start = expected.thoughts or not thought  # as the grammar sees it
     if thought and expected.dialect is GRANITE and (yield from _skip(source, RESPONSE)):
         mark = yield from _until(source, "text", [*openers, END_RESPONSE])
         source.text = ("" if END_RESPONSE.startswith(mark) else mark) + source.text
-    elif at_start and (yield from _begins_unmarked_call(source, _unmarked_heads(expected))):
+    elif at_start and (yield from _begins_json_call(source, _json_heads(expected))):
         return
     later = () if expected.form else expected.dialect.later_thoughts
     while (mark := (yield from _until(source, "text", [*openers, *later]))) in later:
@@ -274,7 +278,7 @@ def _reasoning(source: _Source, expected: Expected) -> Generator[None, None, boo
     return True
 
 
-def _unmarked_heads(expected: Expected) -> dict[str, Sequence[str]]:
+def _json_heads(expected: Expected) -> dict[str, Sequence[str]]:
     """Return the JSON tokens that begin a call without a marker, by their concatenation."""
     if expected.dialect.syntax != "json" or (expected.form and expected.dialect is not LLAMA):
         return {}
@@ -284,7 +288,7 @@ def _unmarked_heads(expected: Expected) -> dict[str, Sequence[str]]:
     return {"".join(head): head for head in heads}
 
 
-def _begins_unmarked_call(
+def _begins_json_call(
     source: _Source, heads: dict[str, Sequence[str]]
 ) -> Generator[None, None, bool]:
     while heads:

@@ -10,6 +10,7 @@ from coeld.store.capabilities import can_think
 from coeld.wire.requests import Call, GenerationRequest, Message, OutputFormat, Tool
 from lab.sizes import sized
 from tests.harness.chat_models import NAMES, Forbidden, closing_bias, generated, scripted
+from tests.harness.interrupted_answers import check_cuts, writing
 
 SCHEMAS = {
     "light": {
@@ -81,7 +82,20 @@ DOCUMENTED = [
     ("gpt-oss", f" to=functions.light<|channel|>commentary json<|message|>{ARGS}"),
     ("gpt-oss", f"{ANALYSIS} to=functions.light<|channel|>commentary<|message|>{ARGS}"),
 ]
+BARE_XML = XML.removeprefix("<tool_call>\n").removesuffix("\n</tool_call>")
+BARE_GEMMA = GEMMA.removeprefix("<|tool_call>").removesuffix("<tool_call|>")
+UNMARKED = [
+    ("lfm", f"[{PYTHON}]"),
+    ("lfm", f"<think>Hm.</think>\n[{PYTHON}, {PYTHON}]<|tool_call_end|>"),
+    ("lfm", f"<think>Hm.</think>\n{XML}\n{XML}"),
+    ("lfm", BARE_XML),
+    ("gemma", BARE_GEMMA),
+    ("gemma", f"<|channel>thought\nHm.<channel|>{BARE_GEMMA}\n{BARE_GEMMA}<tool_call|>{GEMMA}"),
+    ("qwen4", f"Hm.\n</think>\n\n{BARE_XML}\n{XML}"),
+    ("mistral-named", f"light[ARGS]{ARGS}[TOOL_CALLS]light[ARGS]{ARGS}"),
+]
 WRITTEN = [
+    *UNMARKED,
     *DOCUMENTED,
     ("minicpm", "Sure.\n" + PARAMS.replace("><", ">\n  <").replace("True", "true")),
     ("lfm", 'Sure.<|tool_call_start|>[light(on=true,room="Küche")]<|tool_call_end|>'),
@@ -196,6 +210,43 @@ def test_text_and_other_json_stay_content(family, name: str, output: str) -> Non
     assert (heard.text, heard.calls, heard.reason) == (output, [], "stop")
 
 
+@pytest.mark.parametrize(
+    ("name", "output"),
+    [
+        ("lfm", "[light](https://example.org) and [lights(on)]"),
+        ("lfm", "[unknown(on=True)]"),
+        ("lfm", "[light"),
+        ("lfm", f"Write [{PYTHON}]"),
+        ("lfm", XML.replace("light", "unknown")),
+        ("gemma", "call: light"),
+        ("gemma", "call:unknown{on:true}"),
+        ("gemma", "Write call:light{on:true}"),
+        ("mistral-named", "light is on"),
+    ],
+)
+def test_without_a_marker_only_a_leading_call_of_an_offered_tool_counts(
+    family, name: str, output: str
+) -> None:
+    for ask in ASK, replace(ASK, stream=True):
+        heard = scripted(family(name), ask, output)
+        assert (heard.text, heard.calls, heard.reason) == (output, [], "stop")
+
+
+@pytest.mark.parametrize(("name", "output"), UNMARKED)
+def test_a_call_without_a_marker_is_never_streamed_as_text(family, name: str, output: str) -> None:
+    text, ask = family(name), replace(ASK, stream=True, temperature=0, repetition_penalty=1)
+    heard = scripted(text, ask, output)
+    assert (heard.text, heard.calls) == ("", [LIGHT] * output.count("Küche"))
+    assert check_cuts(text, ask, writing(text, output), every=5)[0] == ""
+
+
+@pytest.mark.parametrize(
+    ("name", "output"), [("gemma", "call:light.dim{level:3}"), ("lfm", "[light.dim(level=3)]")]
+)
+def test_an_unmarked_name_may_begin_with_that_of_another_tool(family, name, output) -> None:
+    assert scripted(family(name), ASK, output).calls == [("light.dim", {"level": 3})]
+
+
 @pytest.mark.parametrize("name", ["minicpm", "minicpm-plain"])
 @pytest.mark.parametrize("tools", [TOOLS, ()])
 def test_minicpms_tags_are_text_unless_they_begin_a_call(family, name: str, tools) -> None:
@@ -243,12 +294,12 @@ def test_whatever_the_mask_allows_is_parsed_as_valid_calls(family, name: str, se
         validate(arguments, SCHEMAS[tool])
 
 
-def test_only_its_own_token_after_the_reasoning_begins_a_call_of_qwen4(family) -> None:
+def test_within_qwen4s_text_only_its_own_token_begins_a_call(family) -> None:
     text, bare = family("qwen4"), XML.removeprefix("<tool_call>\n").removesuffix("</tool_call>")
     spelled = [*text.tokens("<tool"), *text.tokens(f"_call>\n{bare}")]
-    heard = scripted(text, ASK, [*text.tokens(f"{XML}</think>{bare}"), *spelled])
+    heard = scripted(text, ASK, [*text.tokens(f"{XML}</think>See {bare}"), *spelled])
     assert (heard.reasoning, heard.calls, heard.reason) == (XML, [], "stop")
-    assert heard.text == f"{bare}<tool_call>\n{bare}"
+    assert heard.text == f"See {bare}<tool_call>\n{bare}"
     heard = scripted(text, replace(ASK, effort="none"), [*spelled, *text.tokens(XML)])
     assert (heard.reasoning, heard.calls) == ("", [LIGHT])
     assert heard.text == f"<tool_call>\n{bare}".rstrip()
