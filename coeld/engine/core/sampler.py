@@ -202,7 +202,7 @@ class TokenBudget(Protocol):
         """Return the next token, or None if the model chooses it."""
         ...
 
-    def add(self) -> None:
+    def add(self, token: int) -> None:
         """Count the next token."""
         ...
 
@@ -333,7 +333,7 @@ class Sampler:
                 self._seen = np.append(self._seen, token)
         self._count(token)
         if self.budget:
-            self.budget.add()
+            self.budget.add(token)
         if self.rules is not None:
             self.complete = self.rules.add(token)
         self.repeats = not self.complete and self._loops(token)

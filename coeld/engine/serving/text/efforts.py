@@ -25,6 +25,8 @@ NEAREST: Final[dict[Effort, tuple[str, ...]]] = {
 """Each effort becomes the first of these levels that the template has."""
 BUDGET_TOKENS: Final[dict[Effort | None, int]] = {"minimal": 128, "low": 512, "medium": 2048}
 """These efforts limit the reasoning of a model whose template has no levels."""
+SWITCH: Final = re.compile(r"\benable_thinking\b|\b(el)?if thinking *-?%|\bthinking is defined\b")
+"""Matches a template that can turn reasoning off."""
 
 
 def levels_of(template: str) -> frozenset[str]:
@@ -45,9 +47,12 @@ def effort_variables(template: str, ask: GenerationRequest) -> dict[str, Any]:
 
 
 def budget_of(template: str, ask: GenerationRequest) -> int | None:
-    """Return for how many tokens the model may reason, or None if there is no limit."""
+    """Return for how many tokens the model may reason, or None if there is no limit. The effort
+    "none" gets the smallest budget if the template cannot turn reasoning off."""
     if (tokens := ask.reasoning_budget_tokens) is not None:
         return tokens if tokens >= 0 else None
+    if ask.effort == "none" and not (SWITCH.search(template) or OFF in levels_of(template)):
+        return min(BUDGET_TOKENS.values())
     if ask.effort_is_named and can_think(template) and "reasoning_effort" not in template:
         return BUDGET_TOKENS.get(ask.effort)
     return None

@@ -51,8 +51,11 @@ class ReasoningBudget:
         allowed = tokens[: rules.allowed(tokens)] if rules else tokens
         return allowed if end in self._decode(allowed) else []
 
-    def add(self) -> None:
-        """Count a token, after `forced` was called for its position."""
+    def add(self, token: int) -> None:
+        """Count a token, after `forced` was called for its position. It can differ from the forced
+        one if a coordinator of another release, with another budget, has begun the answer."""
+        if self._forced[:1] not in ([], [token]):
+            self._forced, self.is_reached = [], False
         self._forced = self._forced[1:]
         self._left -= bool(self._parser.reasoning_end)
 

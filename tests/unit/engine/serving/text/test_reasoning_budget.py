@@ -14,6 +14,7 @@ from coeld.engine.serving.text.reasoning_budget import DEFAULT_MESSAGE
 from coeld.engine.serving.text.tokenizer import ModelText
 from coeld.store.store import Store
 from coeld.wire.requests import GenerationRequest, Message, OutputFormat
+from tests.harness import interrupted_answers
 from tests.harness.chat_models import (
     CONTEXT,
     QWEN,
@@ -25,7 +26,7 @@ from tests.harness.chat_models import (
     turns,
 )
 from tests.harness.chat_requests import INTEGER, QUESTION, object_of, offering
-from tests.harness.interrupted_answers import check_cuts
+from tests.harness.interrupted_answers import check_cuts, writing
 
 ASK = GenerationRequest(messages=(QUESTION,), reasoning_budget_tokens=12, max_tokens=200)
 SCHEMA = object_of("a", a=INTEGER)
@@ -156,6 +157,28 @@ def test_another_coordinator_closes_the_reasoning_at_the_same_token(family, more
     assert all((content, reasoning, done.reasoning_budget_reached))
 
 
+def test_a_model_that_always_reasons_answers_after_the_smallest_budget(family) -> None:
+    ask = GenerationRequest(messages=(QUESTION,), effort="none", repetition_guard=False)
+    heard, _ = brooding(family("lfm"), ask, "<think>", "Bern.", thought="a")
+    assert (heard.reasoning, heard.text) == ("a" * 128 + DEFAULT_MESSAGE, "Bern.")
+
+
+@pytest.mark.parametrize(
+    ("inherited", "ending"), [("a" * 15, " Enough.</think>Bern."), ("a" * 13 + "</think>", "Bern.")]
+)
+def test_an_answer_that_was_begun_without_the_budget_is_continued(
+    family, inherited: str, ending: str
+) -> None:
+    """0.5.0 sets no budget for the effort none."""
+    text = family("qwen3.5")
+    ask = replace(ASK, reasoning_budget_message=" Enough.", temperature=0)
+    wanted = writing(text, inherited + ending.replace(" Enough.", "a" * 8))
+    events = interrupted_answers.answer(text, ask, wanted, text.tokens(inherited))
+    content, reasoning, *_, done = interrupted_answers.output(events)
+    assert (content, reasoning) == ("Bern.", ending.rpartition("</think>")[0])
+    assert done.reasoning_budget_reached == bool(reasoning)
+
+
 def test_a_draft_cannot_reason_past_the_budget(family) -> None:
     text, heard = family("qwen-thinking"), CollectedAnswer()
     (word,), (end,) = text.tokens("a"), text.tokens("</think>")
@@ -180,6 +203,12 @@ def test_a_draft_cannot_reason_past_the_budget(family) -> None:
             None,
         ),
         ("<think>", {}, None),
+        ("<think>", {"effort": "none"}, 128),
+        ("<think>", {"effort": "none", "reasoning_budget_tokens": -1}, None),
+        ("<|channel|> reasoning_effort", {"effort": "none"}, 128),
+        ("<think> enable_thinking", {"effort": "none"}, None),
+        ("<think> {%- elif thinking %}", {"effort": "none"}, None),
+        ("<think> reasoning_effort 'off' 'xhigh'", {"effort": "none"}, None),
     ],
 )
 def test_an_effort_selects_a_budget_where_the_template_has_no_levels(
