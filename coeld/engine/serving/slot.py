@@ -302,6 +302,7 @@ class EngineSlot:
         recall = Recall(path if self._options.prefix_cache_disk_mb else None, reserve_bytes)
         self.jobs.turns = TurnTracker(model.text, recall, model.kv.has_state)
         self._informed = set()
+        model.text.images.warn_of_limit()
 
     def _read_model(self, manifest: Manifest) -> OpenModel:
         options, services = self._options, self._services

@@ -1,6 +1,7 @@
 """Turns the image files of a request into what the prompt and the scheduler need."""
 
 import hashlib
+import logging
 import threading
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -20,7 +21,7 @@ from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.transport.connection import Introduction
 from coeld.engine.serving.vision.dispatch import Dispatch, Tile, fail, serve
 from coeld.engine.serving.vision.encoder import VisionEncoder
-from coeld.engine.serving.vision.tilings import PLACEHOLDER, Pixels, tiling_of
+from coeld.engine.serving.vision.tilings import PLACEHOLDER, Pixels, pixel_limit, tiling_of
 from coeld.errors import BadRequest, ModelError
 from coeld.ids import NodeId
 from coeld.store.manifest import Manifest
@@ -36,6 +37,8 @@ REQUESTS_MAX: Final = 4
 """The images of this many requests are encoded at the same time."""
 _DECODING: Final = threading.Lock()
 """One file is decoded at a time, which bounds the memory."""
+
+log = logging.getLogger(__name__)
 
 
 class ImageFile:
@@ -108,6 +111,17 @@ class Images:
     def placeholder(self) -> str:
         """Return what the chat template writes for an image."""
         return PLACEHOLDER[self._vision.tower.family] if self._vision else ""
+
+    def warn_of_limit(self) -> None:
+        """Log a warning if engine.image_pixels_max is more than the model can use."""
+        if self._vision and (limit := pixel_limit(self._vision.tower)) < self.pixels_max:
+            log.warning(
+                "%s reads at most %s pixels of an image, although engine.image_pixels_max is %s. "
+                "To show it smaller text, send a part of the image.",
+                self._manifest.name,
+                f"{limit:,}",
+                f"{self.pixels_max:,}",
+            )
 
     def read(self, ask: GenerationRequest) -> tuple[GenerationRequest, Files]:
         """Check the files. An older image that cannot be shown becomes a note. Raises BadRequest

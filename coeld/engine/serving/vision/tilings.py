@@ -21,8 +21,11 @@ PLACEHOLDER: Final[dict[Family, str]] = IMAGE_TOKEN | {
     "qwen3_5": "<|vision_start|><|image_pad|><|vision_end|>"
 }
 """A chat template writes this for an image."""
-GEMMA_TOKENS: Final = (70, 140, 280)
-"""Gemma 4 is trained for these budgets, and for larger ones that no batch holds."""
+GEMMA_TOKENS: Final = (70, 140, 280, 560, 1120)
+"""Gemma 4 is trained for these budgets."""
+GEMMA_USUAL_TOKENS: Final = 280
+"""Its files name this budget. It is also the largest that fits into one batch, as an image must
+if its tokens attend to each other."""
 IDEFICS_TILES_MAX: Final = 6
 """Idefics has tokens for this many rows and columns of tiles."""
 FAKE: Final = "<fake_token_around_image>"
@@ -46,7 +49,16 @@ class ImageTiling(NamedTuple):
 
 
 def tiling_of(tower: Tower, size: Size, pixels_max: int) -> ImageTiling:
-    return FAMILIES[tower.family](tower, *size, min(pixels_max, tower.pixels_max))
+    return FAMILIES[tower.family](tower, *size, min(pixels_max, pixel_limit(tower)))
+
+
+def pixel_limit(tower: Tower) -> int:
+    """Return the most pixels to which the model's images are scaled. Gemma 4 E2B and E4B read an
+    image causally, so it may span several batches."""
+    usual = GEMMA_USUAL_TOKENS * tower.step**2
+    if tower.family != "gemma4" or tower.pixels_max < usual:
+        return tower.pixels_max
+    return usual if tower.bidirectional else GEMMA_TOKENS[-1] * tower.step**2
 
 
 def _qwen(tower: Tower, width: int, height: int, most: int) -> ImageTiling:
