@@ -10,6 +10,7 @@ printed.
 import hashlib
 import json
 import re
+import secrets
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -21,11 +22,12 @@ from msgspec.structs import replace
 
 from coeld.engine.serving.text import history
 from coeld.engine.serving.text.descriptions import with_descriptions
-from coeld.engine.serving.text.dialects import thoughts_after
+from coeld.engine.serving.text.dialects import GEMMA, LABELS, thoughts_after
 from coeld.engine.serving.text.efforts import budget_of, effort_variables
 from coeld.engine.serving.text.history import Messages
-from coeld.engine.serving.text.schemas import COMBINATORS, Schema, inlined, mapped
+from coeld.engine.serving.text.schemas import Schema, mapped
 from coeld.engine.serving.text.tokenizer import BREAK, ModelText
+from coeld.engine.serving.text.tool_schemas import ToolPrinter
 from coeld.errors import BadRequest
 from coeld.store.capabilities import THINKING, can_think
 from coeld.store.chat_template import LACKS_TEMPLATE, LACKS_TOKENIZER, TEMPLATE_ERRORS, strftime_now
@@ -53,6 +55,12 @@ KEEP_HISTORY: Final[dict[str, Any]] = {
 cache has them. A request's own values take precedence."""
 DROP_HISTORY: Final[dict[str, Any]] = {name: not value for name, value in KEEP_HISTORY.items()}
 PROBE: Final = "coeld_probe"
+SPOKEN: Final = secrets.token_hex(16)
+"""Surrounds text that is passed to Gemma's template as reasoning, but is none."""
+_BEGIN, _END = GEMMA.later_thoughts
+SPOKEN_THOUGHT: Final = re.compile(
+    rf"{re.escape(_BEGIN + LABELS[_BEGIN])}\s*{SPOKEN}(.*?){SPOKEN}\s*{re.escape(_END)}", re.DOTALL
+)
 PREAMBLE: Final = "coeld_preamble"
 MARK: Final = re.compile(rf"{PROBE}_\d+_")
 DATE_STRING_FORMAT: Final = "%d %b %Y"
@@ -84,8 +92,6 @@ class Support(NamedTuple):
     orphan_results: bool
     empty_thoughts: bool
     """With KEEP_HISTORY, an earlier answer without reasoning gets an empty block of it."""
-    unprinted_keywords: frozenset[str]
-    """The template omits these of $ref, anyOf and the like from a tool's schema."""
 
 
 def rendered(text: ModelText, ask: GenerationRequest) -> str:
@@ -94,19 +100,19 @@ def rendered(text: ModelText, ask: GenerationRequest) -> str:
         cause = LACKS_TEMPLATE if text.manifest.tokenizer else LACKS_TOKENIZER
         raise BadRequest(f"{text.manifest.name} {cause}", "messages")
     try:
+        if ask.tools and text.knows_tools:
+            ask = replace(ask, tools=tuple(map(_tool_printer(template).adapted, ask.tools)))
         ask = text.escaper.escaped(with_descriptions(ask))
     except RecursionError:
         raise BadRequest("A schema or argument is nested too deeply. Flatten it.") from None
     messages, variables = _inputs(text, template, ask)
     tools, marks = ask.tools, ask.images
     try:
-        if text.knows_tools and (keywords := _support(template).unprinted_keywords):
-            tools = tuple(replace(t, parameters=inlined(t.parameters, keywords)) for t in tools)
         rewrite, _ = _best_rewrite(text, template, messages, variables, bool(tools))
         adapted = rewrite(messages)
         render = partial(_render, template, adapted, tools, variables)
         shown = _with_image_parts(render, adapted, marks, text.images.placeholder) if marks else ""
-        prompt = shown or render()
+        prompt = SPOKEN_THOUGHT.sub(r"\1", shown or render()).replace(SPOKEN, "")
     except TEMPLATE_ERRORS as exc:
         raise BadRequest(f"the chat template refuses these messages: {exc}", "messages") from exc
     opening = _forced_opening(text, ask) if ask.add_generation_prompt else ""
@@ -147,7 +153,9 @@ def _inputs(
         and _lacks_reasoning(messages)
         and _will_reason(text, template, variables)
     )
-    return messages, (DROP_HISTORY if misleads else KEEP_HISTORY) | variables
+    # Gemma 4 is trained without the thoughts of earlier turns.
+    drops = misleads or text.dialect is GEMMA
+    return messages, (DROP_HISTORY if drops else KEEP_HISTORY) | variables
 
 
 def _lacks_reasoning(messages: Messages) -> bool:
@@ -184,19 +192,23 @@ def _best_rewrite(
     anything. The text before a call is not worth the loss of the template's format for calls."""
     marked, needed, preambles = _marked(messages)
     tools, found = [BARE_TOOL] if has_tools else [], []
-    for rewrite in _rewrites(text, _support(template)):
+    # Gemma 4 begins to reason in its answers if it sees a thought although reasoning is off.
+    is_spoken = text.dialect is GEMMA and not variables.get("enable_thinking")
+    rewrites = partial(_rewrites, text, _support(template), SPOKEN if is_spoken else "")
+    for rewrite in rewrites():
         with suppress(*TEMPLATE_ERRORS):
             printed = {*MARK.findall(_render(template, rewrite(marked), tools, variables))}
             found.append((len(needed - printed), rewrite, not printed >= needed | preambles))
             if printed >= needed:
                 break
-    mildest = 0, next(_rewrites(text, _support(template))), False
+    mildest = 0, next(rewrites()), False
     return min(found, key=lambda one: one[0], default=mildest)[1:]
 
 
-def _rewrites(text: ModelText, support: Support) -> Iterator[Rewrite]:
-    """Yield ways to rewrite a conversation, from the mildest to the plainest."""
-    adapted = partial(_adapted, support=support, text=text)
+def _rewrites(text: ModelText, support: Support, spoken: str) -> Iterator[Rewrite]:
+    """Yield ways to rewrite a conversation, from the mildest to the plainest. `spoken` marks the
+    preambles that become reasoning."""
+    adapted = partial(_adapted, support=support, text=text, spoken=spoken)
     yield adapted
     yield lambda messages: adapted(history.regular(messages))
     yield lambda messages: history.as_text(messages, text.dialect)
@@ -291,7 +303,7 @@ def _with_image_parts(
     return ""
 
 
-def _adapted(messages: Messages, support: Support, text: ModelText) -> Messages:
+def _adapted(messages: Messages, support: Support, text: ModelText, spoken: str) -> Messages:
     if not support.later_system:
         messages = history.one_system_message(messages)
     if not support.system:
@@ -313,7 +325,7 @@ def _adapted(messages: Messages, support: Support, text: ModelText) -> Messages:
     if not calls:
         return history.calls_as_content(messages, text.dialect)
     if not (support.reasoning_with_preamble and support.preamble_in_place):
-        messages = history.preambles_as_reasoning(messages, always=not support.preamble_in_place)
+        messages = history.preambles_as_reasoning(messages, not support.preamble_in_place, spoken)
     return messages if support.parallel_calls else history.one_call_per_turn(messages)
 
 
@@ -338,14 +350,26 @@ def _render(
     raise errors[0]
 
 
+def _probed(
+    template: Template, *messages: Message, tool: Tool = BARE_TOOL, **variables: Any
+) -> str:
+    """Return the prompt, or "" if the template fails."""
+    variables |= {"bos_token": "", "eos_token": "", "add_generation_prompt": True}
+    try:
+        return _render(template, messages, [tool], variables)
+    except TEMPLATE_ERRORS:
+        return ""
+
+
+@lru_cache(maxsize=1)
+def _tool_printer(template: Template) -> ToolPrinter:
+    question = Message(role="user", content=".")
+    return ToolPrinter(lambda tool: _probed(template, question, tool=tool))
+
+
 @lru_cache(maxsize=1)
 def _support(template: Template) -> Support:
-    def printed(*messages: Message, tool: Tool = BARE_TOOL, **variables: Any) -> str:
-        variables |= {"bos_token": "", "eos_token": "", "add_generation_prompt": True}
-        try:
-            return _render(template, messages, [tool], variables)
-        except TEMPLATE_ERRORS:
-            return ""
+    printed = partial(_probed, template)
 
     def prints(*messages: Message, **variables: Any) -> bool:
         return PROBE in printed(*messages, **variables)
@@ -378,17 +402,7 @@ def _support(template: Template) -> Support:
         results=prints(user, calling, result),
         orphan_results=prints(result, answer, user),
         empty_thoughts=kept != dropped,
-        unprinted_keywords=frozenset(k for k in COMBINATORS if not prints(user, tool=_using(k))),
     )
-
-
-def _using(keyword: str) -> Tool:
-    """Return a tool in whose schema only this keyword leads to PROBE."""
-    target = {"type": "string", "enum": [PROBE]}
-    schema: Schema = {"type": "object", "properties": {"p": {keyword: [target]}}}
-    if keyword == "$ref":
-        schema |= {"properties": {"p": {keyword: "#/$defs/p"}}, "$defs": {"p": target}}
-    return Tool(name="f", parameters=schema)
 
 
 def _documents(ask: GenerationRequest) -> list[dict[str, Any]]:

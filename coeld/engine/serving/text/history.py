@@ -92,14 +92,16 @@ def results_as_user(messages: Messages, only_orphans: bool = False) -> Messages:
     return found if found == list(messages) else _merge_users(found)
 
 
-def preambles_as_reasoning(messages: Messages, always: bool) -> Messages:
-    """A preamble is text before calls. Unless `always`, only where there is reasoning too."""
-    return [
-        replace(one, content="", reasoning=_joined(one.reasoning, one.content))
-        if one.calls and (always or one.reasoning)
-        else one
-        for one in messages
-    ]
+def preambles_as_reasoning(messages: Messages, always: bool, mark: str) -> Messages:
+    """A preamble is text before calls. Unless `always`, only where there is reasoning too. `mark`
+    surrounds a preamble that is all of the reasoning."""
+
+    def moved(one: Message) -> Message:
+        alone = one.content.strip() and not one.reasoning
+        preamble = f"{mark}{one.content}{mark}" if alone else one.content
+        return replace(one, content="", reasoning=_joined(one.reasoning, preamble))
+
+    return [moved(one) if one.calls and (always or one.reasoning) else one for one in messages]
 
 
 def preambles_in_answers(messages: Messages) -> Messages:

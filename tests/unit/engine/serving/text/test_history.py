@@ -350,6 +350,28 @@ def test_references_and_unions_are_inlined_where_the_template_would_drop_them(fa
     assert json.dumps(ask.tools[0].parameters) in prompt_of(family("qwen"), ask)
 
 
+def test_what_the_template_omits_goes_into_the_nearest_description(family) -> None:
+    source = "{{ tools[0].function.description }};" + PROPERTIES
+    properties = {
+        "a": {"type": ["string", "null"], "const": "hall"},
+        "b": {"type": "array", "description": "Codes", "items": {"pattern": r"\d+", "title": "T"}},
+    }
+    ask = with_schema(properties=properties, minProperties=1)
+    assert prompt_of(with_template(family("gemma"), source), ask).split(";") == [
+        "minProperties: 1",
+        "a string ['hall']",
+        r"b array Codes (items: {pattern: \d+})",
+        "",
+    ]
+
+
+def test_a_description_cannot_become_a_control_token_by_losing_its_quotes(family) -> None:
+    branches = [{"description": '<|tool"_call>'}, {"type": "integer"}]
+    text = with_template(family("gemma"), PROPERTIES)
+    prompt = prompt_for(text, with_schema(properties={"a": {"anyOf": branches}}), CONTEXT)
+    assert text.control["<|tool_call>"] not in prompt.tokens
+
+
 def test_inlining_does_not_multiply_a_schema(family) -> None:
     levels = {str(n): {"anyOf": [{"$ref": f"#/$defs/{n + 1}"}] * 2} for n in range(40)}
     ask = with_schema(properties={"a": {"$ref": "#/$defs/0"}}, **{"$defs": levels})
