@@ -9,6 +9,7 @@ from coeld.diagnosis.advice import ONE_WAY, REJOIN, as_sentence, has_other_key, 
 from coeld.diagnosis.brokers import unshared_broker_advice, without_broker
 from coeld.diagnosis.devices import Named, away, name_or_id, names_text, present
 from coeld.diagnosis.releases import version_split
+from coeld.ids import NodeId
 from coeld.wire.status import DaemonStatus, State, Verdict
 from coeld.wire.status_network import KnownMember
 
@@ -46,9 +47,12 @@ def is_cut_off(status: DaemonStatus) -> bool:
     """
     if len(present(status)) > 1:
         return False
-    explained = {one.node for one in status.node.members if one.status == "left"}
-    explained |= {path.node for path in status.network.paths if path.address or is_refused(path)}
-    return any(one.node not in explained for one in away(status))
+    replying = {path.node for path in status.network.paths if path.address or is_refused(path)}
+    return bool({one.node for one in away(status)} - replying - _stopped(status))
+
+
+def _stopped(status: DaemonStatus) -> set[NodeId]:
+    return {one.node for one in status.node.members if one.status == "left"}
 
 
 def _away(status: DaemonStatus, now: float, state: State) -> Verdict:
@@ -81,7 +85,7 @@ def _away_advice(
         check = f"To use {replaced[0]} again, wake {names}."
     if is_cut_off(status):
         return f"{OWN_NETWORK} {check}", ""
-    port_open = {path.node for path in status.network.paths if path.address}
+    port_open = {path.node for path in status.network.paths if path.address} - _stopped(status)
     if hung := [one for one in missing if one.node in port_open]:
         advice = (
             f"The port of {names_text(hung)} is open, but coeld does not reply: restart it there."

@@ -156,6 +156,11 @@ SITUATIONS = {
         f"degraded: {AWAY}.",
         REMOVE,
     ),
+    "stopped since its port was last probed": (
+        FROZEN | {"node.members": [KITCHEN | {"status": "left"}, ATTIC, GARAGE]},
+        f"degraded: {AWAY}.",
+        REMOVE,
+    ),
     "the desktop sleeps": (
         UNPLUGGED | {"fallbacks": [HOUSE], "models": [BIG]},
         f"degraded: {AWAY}. The running devices cannot serve big. me/house falls back from big to",

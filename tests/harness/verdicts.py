@@ -35,6 +35,7 @@ def status_of(changes: dict[str, Any]) -> DaemonStatus:
             section = section[parent]
         section[key] = value
     whole = typed(judged(status, NOW))
+    document = whole.to_json()
     for dotted in changes:  # a mistyped key raises KeyError
-        reduce(getitem, dotted.split("."), whole.to_json())
+        reduce(getitem, dotted.split("."), document)
     return whole
