@@ -32,6 +32,7 @@ def test_variables_can_say_all_that_a_file_says() -> None:
         f"COELD_{section}_{key}".upper(): value if isinstance(value, str) else json.dumps(value)
         for section, values in msgspec.to_builtins(expected).items()
         for key, value in values.items()
+        if not key.endswith("_is_set")
     }
     assert load(None, environ) == expected != Config()
     assert not [*warnings(Config, environ)]
