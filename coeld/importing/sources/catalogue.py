@@ -37,11 +37,16 @@ class CatalogueEntry:
     source: str
     """Is a hub reference, as `coeld model add` takes it."""
     download_bytes: int
-    """This is 0 for a type that the catalogue does not list."""
+    """Is the size of its weight files, or 0 for a type that the catalogue does not list."""
+    projector_bytes: int = 0
+    """The mmproj file beside its GGUF file has this size; 0 if there is none or it is unknown."""
     tested: bool = False
     """True if coeld has run this model with its trained weights, not only with generated ones."""
     sha256: str = ""
     """Its GGUF file must have this hash, if it is known."""
+    files: dict[str, str] = field(default_factory=dict)
+    """Maps the files of a safetensors model to their sha256. If it has any, an import reads no
+    other file of the repository except the model card."""
     smaller: dict[str, PublishedFile] = field(default_factory=dict)
     """Lists files with fewer bits by their type, for devices that cannot hold the default one."""
     types_source: str = ""
@@ -80,6 +85,10 @@ class CatalogueEntry:
         return parse_reference(self.source).selector
 
     @property
+    def total_download_bytes(self) -> int:
+        return self.download_bytes + self.projector_bytes
+
+    @property
     def typed_name(self) -> str:
         """Returns what people type to install it."""
         return f"{self.variant_of}:{self.quant}" if self.variant_of else self.name
@@ -114,6 +123,12 @@ def catalogue() -> tuple[CatalogueEntry, ...]:
 def entry_for(source: str) -> CatalogueEntry | None:
     """Return the entry for a manifest's source: hf:ORG/NAME@COMMIT:FILE, or ollama:NAME."""
     return _named(entry_name_for(source))
+
+
+def pinned_folder(reference: HubReference) -> CatalogueEntry | None:
+    """Returns the entry of a safetensors model, if `reference` names the commit that it pins."""
+    source = f"hf:{reference.repository}@{reference.revision}".lower()
+    return next((entry for entry in catalogue() if entry.source.lower() == source), None)
 
 
 def pinned_entry(reference: HubReference, path: str) -> CatalogueEntry | None:

@@ -15,11 +15,10 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-from coeld.errors import BadChecksum
 from coeld.importing.formats.files import Files
 from coeld.importing.progress import Progress
 from coeld.importing.sources.chunked_file import CHUNK_BYTES, ChunkedFile, chunks_of
-from coeld.importing.sources.hub_client import HubFile, Repository
+from coeld.importing.sources.hub_client import HubFile, Repository, corrupt_in_cache
 from coeld.store.staging import Staging
 from coeld.store.store import disk_errors
 
@@ -42,12 +41,12 @@ class Download(Files):
         self._limit_bytes: int | None = None
         self._lock = threading.Lock()
 
-    def add(self, file: HubFile, verify_cached: bool = False) -> Path:
-        """With `verify_cached`, a copy in the hub's cache must match the file's hash too."""
+    def add(self, file: HubFile) -> Path:
+        """If the catalogue pins the file, a copy in the hub's cache must match its hash too."""
         path = self.folder / Path(file.path).name
         if cached := self._repository.cached(file):
             self._cached[path] = cached
-            if verify_cached:
+            if file.is_pinned:
                 self._to_verify[path] = file
         else:
             self._remote[path] = ChunkedFile(self._repository, file, self._staging)
@@ -132,10 +131,7 @@ class Download(Files):
                 digest.update(data)
                 self._progress(opened.tell(), file.size, "verifying")
         if digest.hexdigest() != file.sha256:
-            raise BadChecksum(
-                f"the copy of {file.path} in the hub's cache does not match the catalogue's "
-                f"sha256: delete {copy.resolve()}, and run the command again."
-            )
+            raise corrupt_in_cache(file, copy)
 
     def _complete(self, file: ChunkedFile) -> None:
         if file.verified:

@@ -51,7 +51,7 @@ from coeld.importing.formats.hf_vocabulary import COMPATIBLE
 from coeld.importing.formats.refusals import refuse_adapter
 from coeld.importing.own_template import OwnTemplate
 from coeld.importing.progress import Progress
-from coeld.importing.sources.catalogue import CatalogueEntry, pinned_entry
+from coeld.importing.sources.catalogue import CatalogueEntry, pinned_entry, pinned_folder
 from coeld.importing.sources.download import Download
 from coeld.importing.sources.hub_client import HubFile, Repository, new_session
 from coeld.importing.sources.hub_failures import MissingRevision
@@ -90,12 +90,15 @@ def open_hub(
                 raise
             repository = _at_main(entry, session, pacer)
         download = Download(repository, staging, progress)
+        neighbours = frozenset(repository.files)
+        if (pinned := entry or pinned_folder(reference)) and pinned.files:
+            repository.files = _pinned_files(pinned, repository.files)
         try:
             if _is_gguf(repository):
                 checkpoint = _open_gguf(repository, download, entry)
             else:
                 checkpoint = _open_safetensors(repository, download)
-            checkpoint.neighbours = frozenset(repository.files)
+            checkpoint.neighbours = neighbours
             checkpoint.own_template = template
             if whole and not isinstance(checkpoint, EncoderFolder):
                 checkpoint.vocabulary(blueprint(checkpoint).shape.vocab)
@@ -128,16 +131,24 @@ def _at_main(entry: CatalogueEntry, session: requests.Session, pacer: Pacer) -> 
     )
 
 
-def _pinned_file(entry: CatalogueEntry, files: list[HubFile]) -> HubFile:
-    """Returns the entry's file with the catalogue's hash, which a mirror or the cache may not list.
-    Raises BadChecksum if another one is listed."""
-    if len(files) > 1 or files[0].sha256 not in ("", entry.sha256):
+def _pinned_files(entry: CatalogueEntry, listed: dict[str, HubFile]) -> dict[str, HubFile]:
+    """Leaves out what the catalogue has no hash for, so that a mirror cannot add a template or a
+    tokenizer. The model card only states the licence. Raises BadChecksum."""
+    names = entry.files.keys() & listed.keys()
+    files = {name: _pinned_file(entry, [listed[name]], entry.files[name]) for name in names}
+    return files | ({CARD: listed[CARD]} if CARD in listed else {})
+
+
+def _pinned_file(entry: CatalogueEntry, parts: list[HubFile], sha256: str) -> HubFile:
+    """Returns a file with the catalogue's hash, which a mirror or the cache may not list. Raises
+    BadChecksum if another one is listed."""
+    if len(parts) > 1 or parts[0].sha256 not in ("", sha256):
         raise BadChecksum(
-            f"{files[0].path} on the hub is not the file that the catalogue has for {entry.name}: "
+            f"{parts[0].path} on the hub is not the file that the catalogue has for {entry.name}: "
             "its sha256 differs. Check HF_ENDPOINT and your proxy. To install it all the same: "
             f"{_unpinned_command(entry)}"
         )
-    return files[0].with_sha256(entry.sha256)
+    return parts[0].pinned_to(sha256)
 
 
 def _unpinned_command(entry: CatalogueEntry) -> str:
@@ -181,7 +192,7 @@ def _open_gguf(
     files = [repository.files[name] for name in names]
     entry = entry or pinned_entry(repository.reference, names[0])
     if entry and entry.sha256:
-        paths = [download.add(_pinned_file(entry, files), verify_cached=True)]
+        paths = [download.add(_pinned_file(entry, files, entry.sha256))]
     else:
         paths = [*map(download.add, files)]
     tables = [file for name, file in repository.files.items() if TABLE_FILE.search(name)]

@@ -19,7 +19,13 @@ from msgspec import Meta, Struct, structs
 
 from coeld import __version__
 from coeld.errors import BadChecksum, FetchFailed
-from coeld.importing.sources.hub_failures import is_transient, reason_of, refusal, remedy_for
+from coeld.importing.sources.hub_failures import (
+    content_host,
+    is_transient,
+    reason_of,
+    refusal,
+    remedy_for,
+)
 from coeld.importing.sources.hub_reference import PREFIX, HubReference
 from coeld.importing.sources.pacing import FIRST_CONTACT_S, Pacer, TransientFailure
 
@@ -42,6 +48,10 @@ class _Lfs(Struct):
     oid: str
 
 
+class _Pinned(_Lfs):
+    """Holds a hash from the catalogue, not from the hub."""
+
+
 class HubFile(Struct):
     """Holds an entry of the file list."""
 
@@ -55,8 +65,12 @@ class HubFile(Struct):
         """Returns "" if the hub publishes no hash, as for small files."""
         return self.lfs.oid if self.lfs and re.fullmatch("[0-9a-f]{64}", self.lfs.oid) else ""
 
-    def with_sha256(self, sha256: str) -> "HubFile":
-        return structs.replace(self, lfs=_Lfs(sha256))
+    @property
+    def is_pinned(self) -> bool:
+        return isinstance(self.lfs, _Pinned)
+
+    def pinned_to(self, sha256: str) -> "HubFile":
+        return structs.replace(self, lfs=_Pinned(sha256))
 
 
 class Repository:
@@ -110,20 +124,25 @@ class Repository:
     def read(self, file: HubFile) -> bytes:
         """Reads a whole small file. Also raises BadChecksum."""
         if path := self.cached(file):
-            return path.read_bytes()
+            data = path.read_bytes()
+            if file.is_pinned and hashlib.sha256(data).hexdigest() != file.sha256:
+                raise corrupt_in_cache(file, path)
+            return data
         data = b"".join(self.stream(file, 0, file.size))
         if file.sha256 and hashlib.sha256(data).hexdigest() != file.sha256:
             raise self.corrupt(file)
         return data
 
     def corrupt(self, file: HubFile) -> BadChecksum:
+        whose = "the catalogue's" if file.is_pinned else "its published"
         return BadChecksum(
-            f"{file.path} of {self._name} does not match its published sha256 and was deleted: "
+            f"{file.path} of {self._name} does not match {whose} sha256 and was deleted: "
             "run the command again, and if it fails again, check your proxy, mirror and disk."
         )
 
     def stream(self, file: HubFile, start: int, stop: int) -> Generator[bytes, None, None]:
-        """Yields exactly the bytes start..stop, in pieces. A broken connection is resumed."""
+        """Yields exactly the bytes start..stop, in pieces. A broken connection is resumed, and
+        each attempt asks the hub for a new signed address."""
         while start < stop:
             try:
                 for piece in self._range(file, start, stop):
@@ -138,7 +157,7 @@ class Repository:
         url = f"{constants.ENDPOINT}/{self._name}/resolve/{self.commit}/{quote(file.path)}"
         end = min(stop, start + RANGE_BYTES_MAX)
         headers = {"Range": f"bytes={start}-{end - 1}", "Accept-Encoding": "identity"}
-        cause = None
+        cause, host = None, ""
         try:
             with self._get(url, headers) as response:
                 # A mirror may ignore the range and send the whole file.
@@ -153,7 +172,9 @@ class Repository:
             reason, remedy = "the response ended early", "check the connection"
         except requests.RequestException as exc:
             cause, reason, remedy = exc, reason_of(exc), remedy_for(exc, constants.ENDPOINT)
-        problem = f"the download of {file.path} was cut off ({reason})"
+            if host := content_host(exc, constants.ENDPOINT):
+                remedy += f", and check that no firewall or DNS filter blocks {host}"
+        problem = f"the download of {file.path}{host and f' from {host}'} was cut off ({reason})"
         advice = f"{remedy}. Run the same command again to resume."
         raise _failure(problem, advice, cause is None or is_transient(cause, self._pacer.reached))
 
@@ -194,6 +215,13 @@ class Repository:
             "run `coeld model add PATH`.",
             transient,
         )
+
+
+def corrupt_in_cache(file: HubFile, copy: Path) -> BadChecksum:
+    return BadChecksum(
+        f"the copy of {file.path} in the hub's cache does not match the catalogue's sha256: "
+        f"delete {copy.resolve()}, and run the command again."
+    )
 
 
 def new_session() -> requests.Session:

@@ -34,10 +34,17 @@ LOST_CONNECTION: Final = (
 )
 PROXY_REFUSAL: Final = re.compile(r"Tunnel connection failed: (?!408|429)4")
 MESSAGE_BYTES_MAX: Final = 1024
+NEW_ADDRESSES_MAX: Final = 5
 
 
 class MissingRevision(FetchFailed):
     """The repository exists, but not this branch, tag or commit."""
+
+
+def content_host(exc: requests.RequestException, endpoint: str) -> str:
+    """Returns the host that failed, if the hub at `endpoint` had redirected to it, or else ""."""
+    host = urlsplit(str(exc.request.url)).hostname if exc.request is not None else None
+    return host if host and host != urlsplit(endpoint).hostname else ""
 
 
 def is_transient(exc: requests.RequestException, reached: Container[str]) -> bool:
@@ -79,6 +86,13 @@ def refusal(response: requests.Response, reference: HubReference) -> FetchFailed
         return TransientFailure(problem, f"{resume}.", wait_s)
     if status == 407:
         return FetchFailed(f"a proxy demands a login (HTTP 407): {CHECK_PROXY}.")
+    host = urlsplit(response.url).hostname
+    if status == 403 and response.history and host != urlsplit(response.history[0].url).hostname:
+        return TransientFailure(  # it may refuse a signed address, and accept the next one
+            f"the hub's content server {host} refused the download of {name} (HTTP 403)",
+            f"{resume}. If it fails again, check that no firewall or proxy blocks that host.",
+            retries_max=NEW_ADDRESSES_MAX,
+        )
     if status not in (401, 404):
         return FetchFailed(
             f"the request for {name} was refused (HTTP {status}): check that HF_TOKEN, if set, may "

@@ -32,11 +32,14 @@ class DownloadLimits:
 
 
 class TransientFailure(FetchFailed):
-    """The request is worth another attempt, after `retry_after_s` at the earliest."""
+    """The request is worth another attempt, after `retry_after_s` at the earliest. A failure that
+    is more likely to last has `retries_max`."""
 
-    def __init__(self, problem: str, advice: str, retry_after_s: int = 0) -> None:
+    def __init__(
+        self, problem: str, advice: str, retry_after_s: int = 0, retries_max: int | None = None
+    ) -> None:
         super().__init__(f"{problem}: {advice}")
-        self.problem, self.retry_after_s = problem, retry_after_s
+        self.problem, self.retry_after_s, self.retries_max = problem, retry_after_s, retries_max
 
 
 class Pacer:
@@ -50,6 +53,7 @@ class Pacer:
         self._created_s = self._attempted_s = self._due_s = time.monotonic()
         self._failing_since_s: float | None = None
         self._reported_s = -math.inf
+        self._limited_retries = 0
 
     def retry(self, attempt: Callable[[], T]) -> T:
         """Repeats `attempt` while it raises TransientFailure. Raises FetchFailed."""
@@ -74,19 +78,25 @@ class Pacer:
         else:  # the next attempt must end in time, and may take as long as the last
             left_s = limits.first_contact_s - (now_s - self._created_s)
             needed_s = pause_s + now_s - self._attempted_s
+        limit = f"for up to {_duration(left_s)}"
+        if failure.retries_max is not None:
+            self._limited_retries += 1
+            if self._limited_retries > failure.retries_max:
+                raise FetchFailed(str(failure)) from failure
+            limit = f"up to {failure.retries_max} times"
         if left_s <= needed_s or failure.retry_after_s > limits.retry_after_max_s:
             raise FetchFailed(str(failure)) from failure
         if failure.retry_after_s > PAUSE_MAX_S:
             self._on_wait(f"{failure.problem}: waiting {_duration(pause_s)}, as the server asks")
         elif now_s - self._reported_s >= REPORT_S:
             self._reported_s = now_s
-            self._on_wait(f"{failure.problem}: waiting and retrying for up to {_duration(left_s)}")
+            self._on_wait(f"{failure.problem}: waiting and retrying {limit}")
         time.sleep(pause_s)
         self._attempted_s = time.monotonic()
 
     def succeeded(self) -> None:
         if self._failing_since_s is not None:
-            self._failing_since_s, self._reported_s = None, -math.inf
+            self._failing_since_s, self._reported_s, self._limited_retries = None, -math.inf, 0
             self._on_wait("")
 
     def throttle(self, received_bytes: int) -> None:

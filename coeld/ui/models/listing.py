@@ -159,6 +159,7 @@ def _installed(store: Store, shelf: Store | Encoders, name: str, predict: Predic
 def _available(entry: CatalogueEntry, predict: Predict) -> Row:
     keys = "name", "description", "licence", "source", "download_bytes", "installed_bytes"
     row = {key: getattr(entry, key) for key in keys} | {"tested": entry.tested}
+    row["download_bytes"] = entry.total_download_bytes
     row["installed_bytes"] += entry.vision_bytes
     if entry.kind != "chat":
         row |= {"kind": entry.kind, "memory_bytes": entry.memory_bytes}

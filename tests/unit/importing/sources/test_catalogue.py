@@ -32,6 +32,9 @@ def test_every_entry_is_well_formed() -> None:
         assert entry.licence
         if entry.quant and entry.name not in UNPINNED:
             assert re.fullmatch("[0-9a-f]{64}", entry.sha256), entry.name
+        elif entry.name not in UNPINNED:
+            assert entry.files.keys() >= {"config.json", "tokenizer.json", "model.safetensors"}
+            assert all(re.fullmatch("[0-9a-f]{64}", each) for each in entry.files.values())
         for values in map(dict, (entry.sampling, entry.sampling_without_reasoning)):
             assert 0 <= values.pop("presence_penalty", 0) <= 2
             assert recommended(values) == values

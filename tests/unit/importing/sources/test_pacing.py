@@ -10,6 +10,7 @@ from huggingface_hub import constants
 from coeld.errors import FetchFailed
 from coeld.importing.sources.pacing import DownloadLimits, Pacer, TransientFailure
 from coeld.ui.cli import main
+from lab.daemons.driver import free_ports
 from lab.daemons.hub_server import COMMIT, Handler, Hub
 from tests.harness.downloads import VirtualTime
 from tests.harness.home_line import HomeLine, home_line
@@ -38,6 +39,24 @@ def refuse_once(monkeypatch, step: str, status: int, headers: dict, body: bytes 
         handler.reply(status, body, headers)
 
     monkeypatch.setattr(Handler, step, refuse)
+
+
+def test_a_refused_signed_address_is_replaced_a_few_times(hub, clock, monkeypatch, capsys) -> None:
+    refuse_once(monkeypatch, "content", 403, {})
+    assert main(ADD) == 0
+    monkeypatch.setattr(Handler, "content", lambda handler, _: handler.reply(403, b""))
+    assert main([*ADD, "--name", "second"]) == 1
+    said = capsys.readouterr().err.splitlines()[-1]
+    assert ("content server localhost" in said, "HF_TOKEN" in said) == (True, False)
+    assert clock.now_s < 60
+
+
+def test_a_content_server_that_cannot_be_reached_is_named(hub, clock, capsys) -> None:
+    hub.elsewhere = f"http://localhost:{free_ports(1)[0]}"
+    assert main(ADD) == 1
+    first, *_, last = capsys.readouterr().err.splitlines()
+    assert "from localhost was cut off" in first
+    assert "DNS filter blocks localhost" in last
 
 
 def test_each_outage_of_a_quarter_of_an_hour_is_waited_out(line, clock, tiny_gguf, capsys) -> None:
@@ -110,7 +129,7 @@ def test_the_servers_waiting_time_is_honoured(
     ("step", "status", "headers", "said"),
     [
         ("info", 404, {}, "spelling"),
-        ("content", 403, {}, "refused"),
+        ("resolve", 403, {}, "refused"),
         ("content", 429, {"Retry-After": "86400"}, "in 86400 s"),
         ("content", 402, {"X-Error-Code": "EgressLimitReached"}, "(Used up.[2J)"),
         ("content", 402, {"X-Error-Message": "Wait until May."}, "(Wait until May.)"),
