@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import structs
 
 from coeld.errors import BadModelFile, BadRequest, DiskFull, ModelError, UnsupportedModel
+from coeld.importing.disk_time import DiskTime
 from coeld.importing.install_options import InstallHooks, InstallOptions, choose_precision
 from coeld.importing.own_template import OwnTemplate
 from coeld.importing.progress import Progress, stage_of
@@ -74,7 +75,9 @@ def install(
     """Installs, updates or repairs a chat model or an embedding model. Raises CoeldError."""
     try:
         with staged(store, name) as staging:
-            hooks = replace(hooks, progress=_shared(hooks.progress, staging))
+            disk_time = DiskTime(staging.partial, hooks.notify)
+            progress = _shared(hooks.progress, staging, disk_time)
+            hooks = replace(hooks, progress=progress, on_start=disk_time.expect)
             try:
                 if options.part:
                     return _add_part(staging, source, name, options.part, options, hooks)
@@ -98,7 +101,7 @@ def install(
         ) from exc
 
 
-def _shared(progress: Progress, staging: Staging) -> Progress:
+def _shared(progress: Progress, staging: Staging, disk_time: DiskTime) -> Progress:
     """Also reports to a daemon on this store. Stages overlap, so the one furthest behind counts."""
     shares: dict[str, float] = {}
 
@@ -106,6 +109,7 @@ def _shared(progress: Progress, staging: Staging) -> Progress:
         if total and what not in PARTS.values():  # a part counts its own bytes, from 0 again
             shares[stage_of(what)] = done / total
             staging.report(min(shares.values()))
+        disk_time.progress(done, total, what)
         progress(done, total, what)
 
     return report
@@ -415,6 +419,7 @@ def _reserve(
         download.start(size)
     else:
         staging.reserve(size)
+    hooks.on_start(missing, size - staging.imported_bytes())
 
 
 def _encoder_bits(options: InstallOptions, source: ModelSource) -> int:

@@ -66,6 +66,8 @@ class InstallHooks:
     """Saves the request defaults that a model's source gives, under the model's name."""
     on_wait: Callable[[str], None] = lambda _line: None
     """Receives a line that says why the download waits, and "" when it goes on."""
+    on_start: Callable[[int, int], None] = lambda _download_bytes, _import_bytes: None
+    """Receives the sizes that remain, once the disk has room for them. `install` sets it."""
     on_allocation: "Callable[[Allocation, WidthPlan], None] | None" = None
     """Receives the widths that were chosen within a budget."""
 

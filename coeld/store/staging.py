@@ -74,9 +74,11 @@ class Staging(Store):
         self.reserved = True
 
     def staged_bytes(self) -> int:
-        blobs = self.listed_blobs(self.partial)
         own_bytes = tree_bytes(self.partial) - tree_bytes(self.partial / PROGRESS)
-        return own_bytes + sum(tree_bytes(self._blobs / name) for name in blobs)
+        return own_bytes + self.imported_bytes()
+
+    def imported_bytes(self) -> int:
+        return sum(tree_bytes(self._blobs / name) for name in self.listed_blobs(self.partial))
 
     def has_progress(self) -> bool:
         return bool(self.listed_blobs(self.partial)) or any(self.downloads.glob("*/*.chunk"))

@@ -104,11 +104,13 @@ class Management:
         async with self._installer.listening(installation):
             sent: dict[str, tuple[int, int]] = {}
             quiet_s = ALIVE_S
-            ended, waiting = False, ""
+            ended, waiting, notices_sent = False, "", 0
             while not ended:
                 ended = installation.ended.is_set()
                 stages = dict(installation.stages)
                 news = [_progress(s, *at) for s, at in stages.items() if at != sent.get(s)]
+                news += [{"status": notice} for notice in installation.notices[notices_sent:]]
+                notices_sent = len(installation.notices)
                 status = {"status": installation.waiting or f"pulling {installation.name}"}
                 if installation.waiting != waiting or (not news and quiet_s >= ALIVE_S):
                     news.append(status)
@@ -119,8 +121,6 @@ class Management:
                 sent = stages
                 quiet_s += PROGRESS_S
                 await wait_at_most(installation.ended, PROGRESS_S)
-        for notice in installation.notices:
-            yield json_line({"status": notice})
         yield json_line({"error": str(installation.error)}) if installation.error else SUCCESS
 
     async def _copy(self, request: Request) -> Response:
@@ -228,9 +228,10 @@ def _require_right(request: Request) -> None:
 def _about(entry: CatalogueEntry | None) -> dict[str, Any]:
     if entry is None:
         return {}
-    keys = "name", "description", "licence", "download_bytes", "kind", "tested"
+    keys = "name", "description", "licence", "kind", "tested"
     disk_bytes = entry.installed_bytes + entry.vision_bytes + entry.table_bytes
-    return {key: getattr(entry, key) for key in keys} | {"disk_bytes": disk_bytes}
+    sizes = {"download_bytes": entry.total_download_bytes, "disk_bytes": disk_bytes}
+    return {key: getattr(entry, key) for key in keys} | sizes
 
 
 def _progress(stage: str, completed: int, total: int) -> dict[str, Any]:
