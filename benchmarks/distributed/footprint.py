@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 import psutil
 
+from coeld.host.pause import Pause
 from coeld.store.store import default_store
 from coeld.trust import swarm_key
 from lab.daemons import driver
@@ -82,6 +83,18 @@ def row_without_model(folder: Path) -> str:
         return ROW.format(device.name, *memory_mb(device), *[""] * 4)
 
 
+def row_paused(folder: Path, model: str) -> str:
+    """Measure a paused member of another swarm, after it has passed a request to the others."""
+    budgets_mb, key = [driver.budget_mb(2, model)] * 3, driver.new_key()
+    with driver.configured(folder, budgets_mb, model=model, key=key) as devices:
+        paused = devices[-1]
+        Pause(paused.state).begin(None)
+        driver.start(devices)
+        driver.coordinator_of(paused, devices)
+        driver.drain(devices)
+        return ROW.format("paused", *memory_mb(paused), *[""] * 4)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="benchmarks/run footprint", description=__doc__)
     parser.add_argument("--model", default=driver.GRANITE)
@@ -110,6 +123,7 @@ def main() -> None:
             used = Counters._make(b - a for a, b in zip(first, counters(device), strict=True))
             print(row(device, used, args.seconds / 60), flush=True)
         print(row_without_model(Path(folder)))
+        print(row_paused(Path(folder) / "paused", args.model))
 
 
 if __name__ == "__main__":
