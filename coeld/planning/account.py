@@ -11,14 +11,8 @@ from typing import Final
 
 from coeld.ids import NodeId
 from coeld.planning.fleet import Machine
-from coeld.swarm.deployment.cost import (
-    CANDIDATES_BYTES,
-    PERMILLE,
-    CostModel,
-    layer_work_ns,
-    miss_permille,
-    sum_bytes,
-)
+from coeld.swarm.deployment.cost import CANDIDATES_BYTES, CostModel, layer_work_ns, miss_permille
+from coeld.swarm.deployment.network_cost import PERMILLE, sum_bytes
 from coeld.wire.layout import StageBlocks, leader, ranks
 
 CALLS: Final = "calls to pipeline stages"

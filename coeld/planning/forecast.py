@@ -18,8 +18,9 @@ from coeld.planning.shape import WIDTHS, ShapeFile
 from coeld.sizing.context import CACHE_SHARE, cache_share
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotSet
-from coeld.swarm.deployment.cost import MISS_EXPONENTS, PERMILLE, CostModel
+from coeld.swarm.deployment.cost import MISS_EXPONENTS, CostModel
 from coeld.swarm.deployment.fleet import Fleet, FleetDevice, crowds_percent, leveled
+from coeld.swarm.deployment.network_cost import PERMILLE
 from coeld.swarm.deployment.planner import predicted_winner
 from coeld.swarm.deployment.price import Pricing, times
 from coeld.swarm.deployment.standby import takeover_s

@@ -30,6 +30,14 @@ def busiest_ns(choice: ExpertChoice, fractions: Sequence[float], part_ns: Sequen
     excess over the mean by the factor that holds for normal distributions. That is within 8 % of
     the mean over all choices of experts.
     """
+    return _busiest_ns(choice, tuple(fractions), tuple(part_ns))
+
+
+@lru_cache(maxsize=1024)
+def _busiest_ns(
+    choice: ExpertChoice, fractions: tuple[float, ...], part_ns: tuple[int, ...]
+) -> int:
+    """A search prices many groups of equal devices, which share this result."""
     ranks = zip(fractions, part_ns, strict=True)
     times = [[(count * ns, p) for count, p in _loads(choice, share)] for share, ns in ranks]
     # The maximum is within a limit if all ranks are, which gives its distribution.

@@ -33,7 +33,6 @@ the head. Its verification is one more row, which shares no expert with the othe
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cache
-from itertools import permutations
 from operator import add
 from typing import Final, NamedTuple
 
@@ -43,35 +42,24 @@ from coeld.sizing.facts import (
     CHUNK_TOKENS,
     DRAFT_VOCABULARY_MIN,
     SCORE_PERCENT,
-    SUM_BITS,
-    ModelDemand,
 )
 from coeld.sizing.sections import Section, sections
 from coeld.swarm.deployment.balance import ExpertChoice, balanced_ns, busiest_ns
-from coeld.swarm.deployment.fleet import FAST_LINK_US, Fleet
+from coeld.swarm.deployment.fleet import Fleet
+from coeld.swarm.deployment.network_cost import (
+    CALL_NS,
+    PERMILLE,
+    AllReduce,
+    NetworkCost,
+    sum_values,
+)
 from coeld.wire.layout import StageBlocks, leader, ranks
 
-CALL_NS: Final = 70_000
-"""One more graph call takes the engine this long (from Python, measured on x86-64)."""
 LAYER_PERCENT: Final = 10
 """A layer's small operators take this part of `Device.cut_us`, which also runs on cold caches."""
-ALL_REDUCE_PERCENT: Final = 9
-"""The work of an all-reduce takes this part of `Device.cut_us`, before any peer is counted."""
-PEER_PERCENT: Final = 3
-"""Each peer adds this part of `Device.cut_us` to the work of an all-reduce."""
-PACKET_BYTES: Final = 1448
-LOSS_PERMILLE: Final = 2
-"""Links that are too slow for a group are assumed to lose this share of their packets."""
-RESEND_NS: Final = 23_000_000
-"""A lost packet delays an all-reduce by this much. It is fitted to four ranks on the lab's `wifi`,
-and so includes their jitter."""
-RANK_REQUESTS_PER_CALL: Final = 3
-"""This many requests from a leader to a rank take as much work as one call to a stage."""
 PIPELINE_PERCENT: Final = 117
 """A stage's prefill takes longer in a pipeline: its chunks are smaller, and their times vary with
 the context."""
-ROW_VALUE_BYTES: Final = 4
-"""Activations between stages travel as float32."""
 CANDIDATES_BYTES: Final = 40 * 8
 """With a top-k of 40, a rank sends this much for its largest logits and their indices."""
 SUM_VALUE_COST: Final = 1200
@@ -84,7 +72,6 @@ RANDOM_READ_BYTES: Final = 52_000
 80 MB/s and class A1 promises 1,500 reads a second."""
 MISS_EXPONENTS: Final = 2, 5
 """Trained routers span this range (benchmarks/README.md). The first is assumed until measured."""
-PERMILLE: Final = 1000
 
 
 class Cost(NamedTuple):
@@ -103,14 +90,6 @@ class Cost(NamedTuple):
     table: int = 0
 
 
-class AllReduce(NamedTuple):
-    """Divides the nanoseconds of one all-reduce of one row."""
-
-    latency: int
-    work: int
-    wire: int
-
-
 class BatchTime(NamedTuple):
     latency_ns: int
     """One batch takes this long through all stages."""
@@ -121,17 +100,6 @@ class BatchTime(NamedTuple):
 def layer_work_ns(cut_us: int) -> int:
     """Return the fixed work of one layer, which does not depend on the size of its weights."""
     return cut_us * 1000 * LAYER_PERCENT // 100
-
-
-def sum_values(demand: ModelDemand) -> int:
-    """Return a token's values in the mean all-reduce. With post-norms, the routed and the shared
-    experts send a row each, so that a layer has three."""
-    has_experts = demand.used < demand.experts
-    return demand.hidden * (3 if demand.post_norms and has_experts else 2) // 2
-
-
-def sum_bytes(demand: ModelDemand) -> int:
-    return sum_values(demand) * SUM_BITS[demand.post_norms] // 8
 
 
 def miss_permille(fleet: Fleet, resident_permille: int, rows: int = 1) -> int:
@@ -158,9 +126,11 @@ class CostModel:
         self.fleet = fleet
         self.demand = fleet.demand
         self.devices = fleet.devices
+        self._network = NetworkCost(fleet)
         self._offloading = offloading
         self._context_tokens = context_tokens
         self._sections = sections(self.demand)
+        self._heads = cache(self._head_on)
         self._attended = cache(self.demand.attended)
         full = (each for each in self.demand.caches if each.token_bytes and not each.window)
         self._full_attention = next(full, None)
@@ -174,10 +144,20 @@ class CostModel:
         own = Cost(calls=calls_ns, table=self._table_ns(coordinator))
         return _total([*map(self.stage, route), own, self._head(route[-1], coordinator)])
 
-    def coordinating_ns(self, route: Sequence[StageBlocks], coordinator: NodeId) -> int:
-        """Return the part of a token's time that depends on the coordinator."""
-        calls_ns = sum(self.call_ns(stage, coordinator) for stage in route)
-        return calls_ns + sum(self._head(route[-1], coordinator)) + self._table_ns(coordinator)
+    def best_coordinator(self, route: Sequence[StageBlocks], nodes: Sequence[NodeId]) -> NodeId:
+        """Return the first of these devices at which a token takes least."""
+        callees = [(ranks(stage), max(stage, key=lambda b: b.size).device) for stage in route]
+        call_ns, last = self._network.call_ns, tuple(ranks(route[-1]))
+
+        def coordinating_ns(node: NodeId) -> int:
+            calls_ns = sum(call_ns(node, callee, 1) for own, callee in callees if node not in own)
+            return (
+                calls_ns
+                + sum(self._heads(last if node in last else (), node))
+                + self._table_ns(node)
+            )
+
+        return min(nodes, key=coordinating_ns)
 
     def step_ns(self, route: Sequence[StageBlocks], coordinator: NodeId, requests: int) -> int:
         """Return the time in which each of several requests decodes one token. The engine divides
@@ -253,7 +233,9 @@ class CostModel:
         return max(busy_ns.values())
 
     def _head(self, last: StageBlocks, coordinator: NodeId) -> Cost:
-        nodes = ranks(last)
+        return self._heads(tuple(ranks(last)), coordinator)
+
+    def _head_on(self, nodes: tuple[NodeId, ...], coordinator: NodeId) -> Cost:
         if len(nodes) == 1 or coordinator not in nodes:
             return Cost(head=self.devices[coordinator].read_ns(self.demand.head_bytes))
         joint_mb_per_s = sum(self.devices[node].work for node in nodes)
@@ -304,7 +286,7 @@ class CostModel:
         all_reduces_ns = self._all_reduces_ns(nodes, layers, rows, attention_ns + experts_ns)
         return computing._replace(
             all_reduces=all_reduces_ns + self._preempted_ns(nodes, sum(computing)),
-            replies=self._rank_requests_ns(nodes),
+            replies=self._network.rank_requests_ns(nodes),
         )
 
     # ---- the computing of one layer --------------------------------------------------------
@@ -413,29 +395,10 @@ class CostModel:
 
     def call_ns(self, stage: StageBlocks, coordinator: NodeId, rows: int = 1) -> int:
         """Return what it costs to call a stage, which is nothing if the coordinator leads it."""
-        callee = leader(stage, coordinator)
-        if callee == coordinator:
-            return 0
-        link = self.fleet.link(coordinator, callee)
-        work_us = 2 * self.devices[coordinator].cut_us + self.devices[callee].cut_us
-        both_ways_bytes = 2 * rows * self.demand.residual_width * ROW_VALUE_BYTES
-        return (link.rtt_us + work_us) * 1000 + CALL_NS + link.carry_ns(both_ways_bytes)
+        return self._network.call_ns(coordinator, leader(stage, coordinator), rows)
 
     def all_reduce(self, nodes: Sequence[NodeId]) -> AllReduce:
-        """The worst link and the slowest processor of two or more devices set the time. All wait
-        for a packet that any link loses."""
-        links = Counter(self.fleet.link(*pair) for pair in permutations(nodes, 2))
-        peers = len(nodes) - 1
-        sent_bytes = peers * sum_bytes(self.demand)
-        work_percent = ALL_REDUCE_PERCENT + peers * PEER_PERCENT
-        slow_pairs = sum(count for link, count in links.items() if link.rtt_us > FAST_LINK_US)
-        at_risk = slow_pairs * -(-sum_bytes(self.demand) // PACKET_BYTES)
-        resending_ns = RESEND_NS * min(PERMILLE, at_risk * LOSS_PERMILLE) // PERMILLE
-        return AllReduce(
-            latency=max(link.rtt_us for link in links) * 1000 // 2 + resending_ns,
-            work=max(self.devices[node].cut_us for node in nodes) * 1000 * work_percent // 100,
-            wire=max(link.carry_ns(sent_bytes) for link in links),
-        )
+        return self._network.all_reduce(tuple(nodes))
 
     def _all_reduces_ns(
         self, nodes: Sequence[NodeId], layers: int, rows: int, computing_ns: int
@@ -459,16 +422,6 @@ class CostModel:
         slices outlast a layer, so the other ranks cannot work ahead."""
         paces = (self.devices[node].pace for node in nodes)
         return computing_ns * sum(100 - pace.percent for pace in paces if pace.busy) // 100
-
-    def _rank_requests_ns(self, nodes: Sequence[NodeId]) -> int:
-        """The first rank sends a request to each other one, and waits for the slowest reply."""
-        first, *others = nodes
-        sending_ns = len(others) * 2 * self.devices[first].cut_us * 1000
-        return max(
-            self.fleet.link(first, node).rtt_us * 1000
-            + (sending_ns + self.devices[node].cut_us * 1000) // RANK_REQUESTS_PER_CALL
-            for node in others
-        )
 
 
 def _total(costs: Iterable[Cost]) -> Cost:

@@ -5,10 +5,10 @@ ROOM_WANTED times. Speeds within a factor of EQUAL_WITHIN count as equal, so tha
 equal shares.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import combinations
+from functools import cached_property
 from statistics import median_low
 from typing import Final, NamedTuple
 
@@ -113,12 +113,20 @@ class Fleet:
 
     def can_group(self, nodes: Collection[NodeId]) -> bool:
         """Check that all links among these devices are known to be fast."""
+        if len(nodes) == 1:
+            return True
         measured = all(self.devices[node].standing is not Standing.UNMEASURED for node in nodes)
-        links = (
-            link for a, b in combinations(nodes, 2) for link in (self.link(a, b), self.link(b, a))
-        )
-        fast = all(link.rtt_us <= FAST_LINK_US for link in links)
-        return len(nodes) == 1 or (measured and fast and len(nodes) <= GROUP_MAX)
+        fast = all(self._slow_peers[node].isdisjoint(nodes) for node in nodes)
+        return measured and fast and len(nodes) <= GROUP_MAX
+
+    @cached_property
+    def _slow_peers(self) -> Mapping[NodeId, set[NodeId]]:
+        """Map each device to those that it reaches too slowly for a group."""
+        found = defaultdict[NodeId, set[NodeId]](set)
+        for (source, target), link in self.links.items():
+            if link.rtt_us > FAST_LINK_US:
+                found[source].add(target)
+        return found
 
 
 def fleet_of(

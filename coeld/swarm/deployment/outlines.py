@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
+from functools import cache
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -43,6 +44,8 @@ class LayoutBuilder:
         self.fleet = fleet
         self.demand = fleet.demand
         self.overflow = overflow
+        self._offsets = layer_offsets(self.demand)
+        self._usable = cache(self.demand.usable_bytes)
         self._memory = {node: device.memory_bytes for node, device in fleet.devices.items()}
         self.limits = {node: self._limit_bytes(node) for node in fleet.devices}
         """Each device can serve at most this many bytes of lots, counted as they are stored."""
@@ -50,7 +53,7 @@ class LayoutBuilder:
     def by_speed(self, structure: Structure, power: int = 1) -> Outline | None:
         """Divide the layers by speed. With a `power` above 1, fast devices get more than their
         share. A tail goes to the fastest stage with room, and does not count: prompts skip it."""
-        demand, offsets = self.demand, layer_offsets(self.demand)
+        demand, offsets = self.demand, self._offsets
         if demand.tail:
             structure = tuple(sorted(structure, key=self._fitness_for_tail))
         weights = [{n: float(self.fleet.devices[n].work) ** power for n in g} for g in structure]
@@ -68,7 +71,7 @@ class LayoutBuilder:
     def with_shared_rest(self, nodes: Sequence[NodeId]) -> tuple[Block, ...] | None:
         """Place a model that fits, but not in whole layers: each device takes as many as fit, and
         those with the most room left share the rest in one last stage."""
-        offsets = layer_offsets(self.demand)
+        offsets = self._offsets
         blocks: list[Block] = []
         left: dict[NodeId, int] = {}
         for node in nodes:
@@ -94,7 +97,7 @@ class LayoutBuilder:
     def blocks(self, outline: Outline) -> tuple[Block, ...] | None:
         """Divide the lots of each stage among its ranks. Return None if they do not fit."""
         found: list[Block] = []
-        offsets = layer_offsets(self.demand)
+        offsets = self._offsets
         for count, weights in outline:
             if not count:
                 continue
@@ -140,7 +143,7 @@ class LayoutBuilder:
         if first > self.demand.last_border:
             return []
         if len(nodes) == 1:
-            offsets = layer_offsets(self.demand)
+            offsets = self._offsets
             whole = Block(nodes[0], first, stop, 0, len(layers) * self.demand.experts)
             return [whole] if offsets[stop] - offsets[first] <= caps[0] else []
         borders = cut(lot_offsets(self.demand, layers), wanted, caps) or []
@@ -163,14 +166,14 @@ class LayoutBuilder:
         return 1 + sum(self._memory[node] for node in group)
 
     def _fitness_for_tail(self, group: Group) -> tuple[bool, int]:
-        offsets = layer_offsets(self.demand)
+        offsets = self._offsets
         has_room = self._capacity(group) >= offsets[-1] - offsets[self.demand.last_border]
         return has_room, sum(self.fleet.devices[node].work for node in group)
 
     def _capacity(self, group: Group) -> int:
         if len(group) == 1:
             return self.limits[group[0]]
-        return sum(self.demand.usable_bytes(self.limits[node]) for node in group)
+        return sum(self._usable(self.limits[node]) for node in group)
 
     def _limit_bytes(self, node: NodeId) -> int:
         demand, device = self.demand, self.fleet.devices[node]

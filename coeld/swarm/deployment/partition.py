@@ -1,11 +1,11 @@
 """Cuts a row of layers or lots into consecutive parts, by speed as far as memory allows. Pure."""
 
+from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, chain
 
-from coeld.ids import Lot
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import layer_set
 
@@ -53,13 +53,20 @@ def layer_offsets(demand: ModelDemand) -> Offsets:
     return [*accumulate(sizes, initial=0)]
 
 
-@lru_cache(maxsize=4)
+@lru_cache(maxsize=32)
 def lot_offsets(demand: ModelDemand, layers: range) -> Offsets:
     """Return the offsets of the layers' lots, in the order in which a Block counts them."""
     if not demand.expert_sizes:
         return range(0, len(layers) * demand.experts * demand.lot_bytes + 1, demand.lot_bytes)
-    lots = (Lot(layer, expert) for expert in range(demand.experts) for layer in layers)
-    return [*accumulate(map(demand.size, lots), initial=0)]
+    by_expert = zip(*_lot_sizes(demand)[layers.start : layers.stop], strict=True)
+    return array("q", accumulate(chain.from_iterable(by_expert), initial=0))
+
+
+@lru_cache(maxsize=4)
+def _lot_sizes(demand: ModelDemand) -> list[list[int]]:
+    """Return the stored bytes of each lot, by layer and expert."""
+    stored, _ = demand.expert_sizes
+    return [[size + demand.carried_bytes for size in layer] for layer in stored]
 
 
 def cut_layers(

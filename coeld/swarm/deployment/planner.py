@@ -341,7 +341,8 @@ def _orders(outline: Outline, present: Sequence[Block]) -> Iterator[Outline]:
     """Yield the outline with the holders in their present order, and all new devices between any
     two of them."""
     holders = {node: at for at, node in enumerate(ranks(tuple(present)))}
-    for gap in range(len(holders) + 1):
+    has_new = any(node not in holders for part in outline for node in part.weights)
+    for gap in range(len(holders) + 1 if has_new else 1):
         places = {node: holders.get(node, gap - 0.5) for part in outline for node in part.weights}
         yield _sorted_outline(outline, places)
 

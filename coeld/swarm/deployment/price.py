@@ -6,7 +6,7 @@ run at once sets the price.
 """
 
 from collections.abc import Iterator, Sequence
-from functools import cache, partial
+from functools import cache
 from heapq import merge
 from itertools import islice
 from typing import Final, NamedTuple
@@ -47,6 +47,9 @@ class Pricing:
             and not demand.missing_bytes([devices[node].memory_bytes])
         ]
         self._alone = cache(self._alone_times)
+        self._best_coordinator = cache(
+            lambda route: model.best_coordinator(route, self._coordinators)
+        )
 
     def replicas(self, blocks: Sequence[Block]) -> tuple[NodeId, ...]:
         """Return the devices without a block that can hold the model, and answer faster alone."""
@@ -79,7 +82,7 @@ class Pricing:
     def on_blocks(self, blocks: Sequence[Block], requests: int) -> Times:
         """Time requests that meet at the best coordinator of these blocks."""
         route = stages(blocks)
-        coordinator = min(self._coordinators, key=partial(self._model.coordinating_ns, route))
+        coordinator = self._best_coordinator(route)
         return times(self._model, route, coordinator, requests)
 
     def _alone_times(self, node: NodeId, requests: int) -> Times:
