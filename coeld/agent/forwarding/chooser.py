@@ -3,23 +3,26 @@
 Other members are asked for their load only if their answers could change the choice. So a request
 that stays here, or that goes to the one coordinator of a group, waits for nobody. Gossiped
 loads would be stale, and would wake every device for every request.
+
+Of many replicas, those that have had this conversation are asked first. Further ones are asked only
+while the best so far is busy, and only if this device has given them no request.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import Final
 
 from coeld.agent.forwarding.choice import RequestOutline, by_finish
-from coeld.agent.forwarding.ledger import Ledger
+from coeld.agent.forwarding.ledger import PREFIXES_MAX, Ledger
 from coeld.agent.forwarding.members import Awaited, MemberCalls
 from coeld.agent.forwarding.protocol import LoadQuery, MemberLoad
 from coeld.ids import ModelHash, NodeId
 from coeld.swarm.summary import Prediction
 
 ASKED_MAX: Final = 8
-"""At most this many members are asked for their load."""
+"""This many members are asked for their load at a time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +39,8 @@ class Chooser:
         self._asking = asyncio.Lock()
         """Requests ask for loads one after the other. Each then reuses the connections of the last,
         and skips the members that it has taken or found stuck."""
+        self._sent_to: dict[str, NodeId] = {}
+        """This maps the digests of recent prompts to the members that were chosen for them."""
 
     async def choose(self, choice: PendingChoice) -> tuple[NodeId | None, int]:
         """Return the member, if any, and how many tokens it will have to compute. The caller must
@@ -46,19 +51,42 @@ class Chooser:
             async with self._asking:
                 loads, ahead = self._at_best(choice, speeds := choice.candidates())
                 if ahead:
-                    query = LoadQuery(choice.model, outline.searched)
-                    known = await self._members.loads(map(choice.awaited, ahead), query)
-                    loads = self._ranked(choice, speeds, known)
+                    loads = await self._asked(choice, speeds, ahead)
         node, load = next(iter(loads.items()), (None, MemberLoad()))
+        if node:
+            self._remember(node, outline.kept)
         return node, outline.prompt_tokens - outline.cached_tokens(load.cached)
+
+    async def _asked(
+        self, choice: PendingChoice, speeds: Mapping[NodeId, Prediction], ahead: list[NodeId]
+    ) -> dict[NodeId, MemberLoad]:
+        """Ask some of the members that may be `ahead` of this one, and rank those that answer."""
+        query = LoadQuery(choice.model, choice.outline.searched)
+        familiar = {self._sent_to.get(digest) for digest in choice.outline.searched}
+        ahead = sorted(ahead, key=lambda node: node not in familiar)
+        known: dict[NodeId, MemberLoad] = {}
+        while True:
+            known |= await self._members.loads(map(choice.awaited, ahead[:ASKED_MAX]), query)
+            loads = self._ranked(choice, speeds, known)
+            rest = ahead[ASKED_MAX:]
+            ahead = [node for node in rest if not self._ledger.load(node, MemberLoad()).requests]
+            if not ahead or (loads and not next(iter(loads.values())).requests):
+                return loads
+
+    def _remember(self, node: NodeId, digests: Iterable[str]) -> None:
+        for digest in digests:
+            self._sent_to.pop(digest, None)
+            self._sent_to[digest] = node
+        while len(self._sent_to) > PREFIXES_MAX:
+            del self._sent_to[next(iter(self._sent_to))]
 
     def _at_best(
         self, choice: PendingChoice, speeds: Mapping[NodeId, Prediction]
     ) -> tuple[dict[NodeId, MemberLoad], list[NodeId]]:
-        """Rank the members as if the others were idle, and return those that have to be asked."""
+        """Rank the members as if the others were idle, and return those ahead of this one."""
         idle = MemberLoad(cached=tuple(choice.outline.earlier))
         loads = self._ranked(choice, speeds, dict.fromkeys(speeds, idle))
-        return loads, [*takewhile(self._me.__ne__, loads)][:ASKED_MAX] if len(loads) > 1 else []
+        return loads, [*takewhile(self._me.__ne__, loads)] if len(loads) > 1 else []
 
     def _ranked(
         self,
