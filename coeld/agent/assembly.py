@@ -21,7 +21,7 @@ from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.agent.repair.relapse_file import RelapseFile
 from coeld.agent.repair.self_repair import SelfRepair
 from coeld.agent.weights.transfers import Transfers
-from coeld.diagnosis.verdict import protocol_split
+from coeld.diagnosis.releases import protocol_split
 from coeld.host.cgroups import core_share, cpu_mask, usable_cores
 from coeld.host.disk_threads import in_state_thread
 from coeld.host.places import Places
@@ -174,6 +174,7 @@ def _node_config(reach: Endpoint, name: str, mqtt_port: int) -> NodeConfig:
         cores=core_share(config.engine.threads or usable_cores()),
         cpu_mask=cpu_mask(),
         requests_max=config.engine.requests_max,
+        requests_per_stage=not config.engine.requests_max_is_set,
     )
 
 

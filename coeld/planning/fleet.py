@@ -18,17 +18,21 @@ from coeld.host.memory import default_budget_bytes
 from coeld.ids import NodeId
 from coeld.planning.toml_file import shipped
 from coeld.settings.device import RESERVE_FACTOR, DeviceSettings
+from coeld.settings.engine import EngineSettings
 from coeld.settings.toml_text import Line, parse_toml, read_toml
 from coeld.sizing.context import CACHE_SHARE
 from coeld.sizing.facts import FULL_PACE, UNSHARED, CoreShare, ModelDemand, Pace
 from coeld.sizing.shares import GROUP_MAX
 from coeld.swarm.deployment.cost import LAYER_PERCENT
 from coeld.swarm.deployment.fleet import CUT_US, FleetLink, both_ways
+from coeld.wire.layout import PARTICIPANTS_MAX
 from coeld.wire.records import CUT_US_MAX, MeasuredLink
 from coeld.wire.status import DaemonStatus
 from coeld.wire.status_node import MemberStatus
 
-DEVICES_MAX: Final = 64
+DEVICES_MAX: Final = PARTICIPANTS_MAX
+FLEET_MAX: Final = 256
+"""A plan has at most this many devices, of which DEVICES_MAX can compute."""
 LINKS: Final = {
     "ethernet": FleetLink(300, 110),
     "wifi": FleetLink(4000, 30),
@@ -95,8 +99,9 @@ class Machine:
     available_bytes: int = 0
     """coeld can have this much of its memory; 0 means not known."""
     pace: Pace = FULL_PACE
-    requests_max: int = 0
-    """`FleetDevice` explains these two."""
+    requests_max: int = EngineSettings().requests_max
+    requests_per_stage: bool = True
+    """`FleetDevice` explains these three."""
     has_gpu: bool = False
 
     @property
@@ -138,7 +143,7 @@ class Devices(Struct, frozen=True, forbid_unknown_fields=True):
     """Describes some devices of one kind. Fields that are None are taken from the profile."""
 
     profile: Line
-    count: Annotated[int, Meta(ge=1, le=DEVICES_MAX)] = 1
+    count: Annotated[int, Meta(ge=1, le=FLEET_MAX)] = 1
     name: Line | None = None
     memory_gb: Gigabytes | None = None
     budget_mb: Annotated[float, Meta(ge=1, le=10_000_000)] | None = None
@@ -159,7 +164,7 @@ class Devices(Struct, frozen=True, forbid_unknown_fields=True):
 class FleetFile(Struct, frozen=True, forbid_unknown_fields=True):
     """Holds the contents of a fleet file."""
 
-    device: Annotated[tuple[Devices, ...], Meta(max_length=DEVICES_MAX)] = ()
+    device: Annotated[tuple[Devices, ...], Meta(max_length=FLEET_MAX)] = ()
 
 
 def profiles() -> dict[str, Profile]:
@@ -190,7 +195,7 @@ def parse_fleet(text: str, source: str) -> tuple[Machine, ...]:
     machines: list[Machine] = []
     for some in parse_toml(text, FleetFile, source, _check).device:
         profile = _profile_name(some.profile, known)
-        exact = structs.replace(some, profile=profile, link=_link_name(some.link))
+        exact = structs.replace(some, profile=profile, link=link_name(some.link))
         machine = _machine(exact, known[profile])
         if some.count == 1:
             machines.append(machine)
@@ -198,8 +203,8 @@ def parse_fleet(text: str, source: str) -> tuple[Machine, ...]:
             machines += [
                 replace(machine, name=f"{machine.name}-{i + 1}") for i in range(some.count)
             ]
-    if not 1 <= len(machines) <= DEVICES_MAX:
-        raise ConfigError(f"{source} names {len(machines)} devices, expected 1 to {DEVICES_MAX}.")
+    if not 1 <= len(machines) <= FLEET_MAX:
+        raise ConfigError(f"{source} names {len(machines)} devices, expected 1 to {FLEET_MAX}.")
     if not any(machine.asks for machine in machines):
         raise ConfigError(f"{source}: no device asks. Leave `asks` out, or set it to true for one.")
     return tuple(machines)
@@ -214,7 +219,7 @@ def _profile_name(text: str, known: Mapping[str, Profile]) -> str:
     return ""
 
 
-def _link_name(text: str) -> str:
+def link_name(text: str) -> str:
     """Returns the kind of link that `text` names, such as "Wi-Fi", or ""."""
     return next((name for name in LINKS if _letters(name) == _letters(text)), "")
 
@@ -228,7 +233,7 @@ def _check(fleet: FleetFile) -> None:
     for index, some in enumerate(fleet.device):
         for key, allowed, found in (
             ("profile", known, _profile_name(some.profile, known)),
-            ("link", LINKS, _link_name(some.link)),
+            ("link", LINKS, link_name(some.link)),
         ):
             if not found:
                 value, names = getattr(some, key), ", ".join(allowed)
@@ -274,10 +279,10 @@ def swarm_machines(status: DaemonStatus, needs_engine: bool = True) -> tuple[Mac
     measured its speed. Raises ConfigError."""
     alive = (m for m in status.node.members if m.status == "alive")
     members = [m for m in alive if (m.engine if needs_engine else m.kernel_mb_per_s)]
-    if not 1 <= len(members) <= DEVICES_MAX:
+    if not 1 <= len(members) <= FLEET_MAX:
         raise ConfigError(
             f"the running swarm has {len(members)} devices with an engine, expected 1 to "
-            f"{DEVICES_MAX}. See `coeld status`."
+            f"{FLEET_MAX}. See `coeld status`."
         )
     return tuple(_running_machine(each, status.storage.reserve_bytes) for each in members)
 
@@ -303,6 +308,7 @@ def _running_machine(member: MemberStatus, reserve_bytes: int) -> Machine:
         cores=member.cores,
         pace=Pace(member.speed_percent, member.busy),
         requests_max=member.requests_max,
+        requests_per_stage=member.requests_per_stage,
         disk_mb_per_s=disk_mb_per_s,
         offload_bytes=member.offload_bytes if disk_mb_per_s else member.disk_free_bytes,
         spill_bytes=_spill_bytes(member.disk_free_bytes, reserve_bytes),

@@ -291,6 +291,7 @@ def _device(machine: Machine, room_bytes: int, crowd_percent: int) -> FleetDevic
         cache_bytes=cache_bytes,
         pace=machine.pace,
         requests_max=machine.requests_max,
+        requests_per_stage=machine.requests_per_stage,
     )
 
 

@@ -23,7 +23,7 @@ from coeld.settings.api import ApiSettings
 from coeld.settings.device import DeviceSettings, MemorySettings
 from coeld.settings.engine import EngineSettings, ModelSettings
 from coeld.settings.network import NetworkSettings, SwarmSettings, check
-from coeld.settings.toml_text import Override, parse_toml, read_toml
+from coeld.settings.toml_text import IS_SET, Override, key_fields, parse_toml, read_toml
 
 SYSTEM_FILE: Final = Path("/etc/coeld/agent.toml")
 SYSTEM_VARIABLES: Final = Path("/etc/coeld/agent.env")
@@ -103,7 +103,7 @@ def example() -> str:
     for name, section in Config.__annotations__.items():
         texts = _texts(section)
         lines += ["", f"# {section.__doc__}", f"[{name}]"]
-        for key in msgspec.structs.fields(section):
+        for key in key_fields(section):
             text = texts[key.name]
             for rules in getattr(key.type, "__metadata__", ()):
                 if rules.le is not None:
@@ -113,7 +113,8 @@ def example() -> str:
             if key.default is None:  # a switch that is unset, which TOML cannot express
                 lines.append(f"# {key.name} = true")
             else:
-                lines.append(f"{key.name} = {msgspec.json.encode(key.default).decode()}")
+                unset = "# " if key.name + IS_SET in section.__struct_fields__ else ""
+                lines.append(f"{unset}{key.name} = {msgspec.json.encode(key.default).decode()}")
     return "\n".join(lines) + "\n"
 
 

@@ -5,6 +5,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from coeld.settings.kinds import Megabytes, Text
+from coeld.settings.toml_text import IsSet
 from coeld.sizing.kv_bits import KvBits
 
 CONTEXT_TOKENS_MAX: Final = 1_048_576
@@ -23,8 +24,10 @@ class EngineSettings(Struct, frozen=True):
     devices together have memory for, up to 131072. No value raises the model's own limit. The
     key-value cache of a request grows with its tokens; a lower limit keeps memory free."""
     requests_max: Annotated[int, Meta(ge=1, le=64)] = 4
-    """Requests in one batch; others wait, and their clients take turns. Raise it for many users: a
-    batch is faster than its requests one by one. Fewer run while memory is short."""
+    """Requests that this device runs at once; others wait, and their clients take turns. Unless it
+    is set, 4 run for each pipeline stage, up to 64. A larger batch is faster than its requests one
+    by one, but slows each. Fewer run while memory is short."""
+    requests_max_is_set: IsSet = False
     kv_cache_bits: KvBits = "auto"
     """Precision of the KV cache of requests to this device, on all devices that compute them. 8
     nearly halves its memory and computes attention in integers, which is faster for long

@@ -25,6 +25,10 @@ Line = Annotated[
 Secret = Annotated[str, Meta(pattern=r"\A[^\0]*\Z", title="a text between quotes")]
 """An error never shows the value of a key of this type."""
 
+IsSet = Annotated[bool, "is set"]
+"""A section's field NAME_is_set of this type is no key. It records whether the key NAME is set."""
+IS_SET: Final = "_is_set"
+
 BYTES_MAX: Final = 1 << 20
 PLAIN: Final = {bool: "true or false", int: "a whole number", float: "a number"}
 TOO_LONG: Final = "the number is too long"
@@ -82,11 +86,16 @@ def parse_toml(
     if found := next(_problems(tables, kind, "", [*nested_keys(kind)]), None):
         raise error(*found)
     try:
-        value = msgspec.convert(tables, kind)
+        value = msgspec.convert(_with_presence(tables, kind), kind)
         check(value)
     except (ConfigError, msgspec.ValidationError) as exc:
         raise error(str(exc).split()[0].rstrip(":,"), str(exc)) from None
     return value
+
+
+def key_fields(kind: Any) -> list[structs.FieldInfo]:
+    """Returns the fields of a table that a file can set."""
+    return [field for field in structs.fields(kind) if field.type != IsSet]
 
 
 def nested_keys(kind: Any) -> dict[str, Any]:
@@ -123,6 +132,14 @@ def _coerced(value: Any, kind: Any) -> Any:
     if isinstance(value, str) and get_origin(kind) is Literal and value.lower() in get_args(kind):
         return value.lower()
     return value
+
+
+def _with_presence(table: Any, kind: Any) -> Any:
+    """Fills in the `IsSet` fields of a table and of its sections."""
+    if not (known := _keys(kind)):
+        return table
+    flags = {name + IS_SET: True for name in table if name + IS_SET in kind.__struct_fields__}
+    return {name: _with_presence(value, known.get(name)) for name, value in table.items()} | flags
 
 
 def _problems(table: Any, kind: Any, prefix: str, nested: list[str]) -> Iterator[tuple[str, str]]:
@@ -178,7 +195,7 @@ def _placed(key: str, table: dict[str, Any]) -> str:
 def _keys(kind: Any) -> dict[str, Any]:
     """Returns the type of each key of a table, or {} for other types."""
     is_table = hasattr(kind, "__struct_fields__")
-    return {field.name: field.type for field in structs.fields(kind)} if is_table else {}
+    return {field.name: field.type for field in key_fields(kind)} if is_table else {}
 
 
 def _item(kind: Any) -> Any:

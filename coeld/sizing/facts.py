@@ -468,6 +468,8 @@ class NodeConfig:
     """Has bit n % 48 set for each CPU n that the device may use."""
     requests_max: int = 0
     """Its engine runs at most this many requests at once; 0 means no limit."""
+    requests_per_stage: bool = False
+    """That limit applies to each stage of its route."""
 
     requantize: bool = True
     """Hold layers in fewer bits than stored where the swarm lacks memory for the model, unless one

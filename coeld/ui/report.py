@@ -18,13 +18,13 @@ from typing import Final
 
 from msgspec import json, structs
 
-from coeld.diagnosis.verdict import present
+from coeld.diagnosis.devices import present
 from coeld.errors import CoeldError, ConfigError
 from coeld.host.daemon_client import get_status
 from coeld.host.processes import without_secrets
 from coeld.settings.config import Config, load
 from coeld.settings.network import broker_at
-from coeld.settings.toml_text import without_password
+from coeld.settings.toml_text import IS_SET, key_fields, without_password
 from coeld.ui.client import socket_of
 from coeld.ui.commands.status import print_details
 from coeld.ui.render.columns import printable
@@ -87,8 +87,9 @@ def write_report(arguments: argparse.Namespace, checks: Iterable[str]) -> None:
 
 def _changed_settings(config: Config) -> Iterator[str]:
     for name, section in structs.asdict(config).items():
-        for key in structs.fields(section):
-            if (value := getattr(section, key.name)) != key.default:
+        for key in key_fields(section):
+            value = getattr(section, key.name)
+            if value != key.default or getattr(section, key.name + IS_SET, False):
                 shown = REMOVED if key.name == "token" else json.encode(value).decode()
                 yield f"{name}.{key.encode_name} = {shown}"
 

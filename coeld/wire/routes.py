@@ -5,6 +5,7 @@ stays in use when gossip fails.
 """
 
 from collections.abc import Mapping
+from typing import Final
 
 from msgspec import Struct
 
@@ -14,6 +15,15 @@ from coeld.sizing.lot_sets import LotSet
 from coeld.wire.deaths import STOPPED
 from coeld.wire.layout import Blocks, Layout
 from coeld.wire.pruning import Schedules
+
+ACTIVE_MAX: Final = 64
+"""This is the largest engine.requests_max."""
+
+
+def active_max(requests_max: int, stages: int, is_per_stage: bool) -> int:
+    """Return how many requests a coordinator runs at once. A route has a batch in flight for each
+    stage. Unless the owner has set a limit, each may be as large as that of a single device."""
+    return min(ACTIVE_MAX, requests_max * stages) if is_per_stage else requests_max
 
 
 class ChosenPath(Struct, frozen=True):

@@ -52,9 +52,8 @@ from coeld.errors import (
 from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
 from coeld.wire.fair_queue import FairQueue
 from coeld.wire.health import KEEP_S
+from coeld.wire.routes import ACTIVE_MAX, active_max
 
-ACTIVE_MAX: Final = 64
-"""This is the largest engine.requests_max."""
 RETRY_S: Final = 0.05
 """Attempts after failures are this far apart; a new route table ends the wait."""
 IMAGE_POLL_S: Final = 0.05
@@ -82,6 +81,7 @@ class Scheduler:
 
         self.patience_s = patience_s
         self.active_max = ACTIVE_MAX
+        self.is_limit_per_stage = False
         self.chunk_tokens_min = local.offloader.demand.chunk_tokens
         self.speculate = False
         self.drafter: Drafter | None = None
@@ -318,12 +318,14 @@ class Scheduler:
     def _admit(self) -> None:
         for cancelled in [each for each in self.waiting if each.cancelled.is_set()]:
             self.waiting.discard(cancelled)
-        while len(self.active) < self._fitting and (
-            request := self.waiting.pop(lambda _client: len(self.active) < self.active_max)
-        ):
+        while len(self.active) < self._fitting and (request := self.waiting.pop(self._has_room)):
             self.active.append(request)
             if not request.keys:
                 request.begin(self._shared_tag())
+
+    def _has_room(self, _client: str) -> bool:
+        stages = len(self._route().stages)
+        return len(self.active) < active_max(self.active_max, stages, self.is_limit_per_stage)
 
     def _shared_tag(self) -> int:
         """Return the cache tag of requests without a KL budget. It depends on the requantized

@@ -122,6 +122,7 @@ class OpenModel:
         self._options = options
         self.context = context_of(self.demand, options, None)
         self.scheduler.active_max = options.requests_max
+        self.scheduler.is_limit_per_stage = not options.requests_max_is_set
         self.scheduler.speculate = options.speculation != "off"
         self.text.images.encoder.speed = lambda: kernels().speeds(routed=False)[1]
         self.measure_memory()

@@ -4,8 +4,9 @@ Read the modules in this order:
 
 - `triggers` and `drift` decide when a placement round opens, and `auction` runs it.
 - `fleet` turns the devices' records into the planner's input.
-- `planner` searches for one device's bid; `outlines` and `partition` cut the model to fit.
-- `price` ranks the candidates by the times of `cost`, which `balance` helps with groups.
+- `planner` searches the `structures` for one device's bid; `outlines` and `partition` cut the model
+  to fit.
+- `price` ranks the candidates by the times of `cost`, with `network_cost` and `balance`.
 - `standby` and `context` complete the chosen layout.
 - `slow_holders` adapts it between rounds.
 """

@@ -23,6 +23,7 @@ Bids that are malformed, do not cover the model or exceed an offer are ignored, 
 plans again only when an offer changes.
 """
 
+import dataclasses
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -156,7 +157,7 @@ class Auction:
             self._wake_at(self._state_ends_at)
             return
 
-        offers = self._offers(swarm)
+        offers = self._offers(swarm, swarm.workload.users)
         self._update_triggers(swarm, offers, now)
         self._enter(*self._next_state(swarm, offers, now))
 
@@ -243,9 +244,10 @@ class Auction:
 
     def _update_triggers(self, swarm: Swarm, offers: Sequence[Offer], now: float) -> None:
         """Note since when each trigger has held, and when the first calls for a round."""
-        delays_s = triggers(swarm, self.best, offers)
+        planned = self._planned_offers(swarm, offers)
+        delays_s = triggers(swarm, self.best, planned)
         if self.best:
-            self._drift.update(swarm, self.best, offers, now)
+            self._drift.update(swarm, self.best, offers, planned, now)
             self._wake_at(self._drift.due)
             if self._drift.delay_s is not None:
                 delays_s[DRIFT] = self._drift.delay_s
@@ -264,6 +266,8 @@ class Auction:
         """
         self._bid_generation = generation
         fleet = fleet_of(swarm.demand, offers, swarm.workload)
+        planned = frozenset(each.origin for each in self._planned_offers(swarm, offers))
+        fleet = dataclasses.replace(fleet, released=planned.difference(fleet.devices))
         takes_part = swarm.me.origin in fleet.devices
         if fleet == self._unplannable:
             layout = None
@@ -279,10 +283,17 @@ class Auction:
 
     # ---- queries, which change nothing -----------------------------------------------------
 
-    def _offers(self, swarm: Swarm) -> Sequence[Offer]:
-        """Return the records of the devices that would take part in a round."""
+    def _offers(self, swarm: Swarm, users: int) -> Sequence[Offer]:
+        """Return the records of the devices that would take part in a round for so many users."""
         incumbents = {each.device for each in self.best.participants} if self.best else set()
-        return participants(swarm.demand, swarm.records.values(), incumbents)
+        return participants(swarm.demand, swarm.records.values(), incumbents, users)
+
+    def _planned_offers(self, swarm: Swarm, offers: Sequence[Offer]) -> Sequence[Offer]:
+        """Return those for the users of the best bid. Only they can join: another number of users
+        opens a round only through the gain that it promises."""
+        if self.best is None or self.best.workload.users == swarm.workload.users:
+            return offers
+        return self._offers(swarm, self.best.workload.users)
 
     def _is_valid(self, layout: Layout, swarm: Swarm) -> bool:
         """A layout that was adopted stays valid: a budget that shrinks later is a trigger."""

@@ -70,7 +70,8 @@ def survivor_room_bytes(fleet: Fleet, layout: Layout, node: NodeId, lots: LotSet
 
 def _away(fleet: Fleet, present: Layout) -> tuple[NodeId, ...]:
     """Return the devices on which a layout's context counts, and which are not fully back."""
-    return tuple(sorted(present.holders.union(present.awaited) - _ready(fleet))[:PARTICIPANTS_MAX])
+    away = present.holders.union(present.awaited) - _ready(fleet) - fleet.released
+    return tuple(sorted(away)[:PARTICIPANTS_MAX])
 
 
 def _has_newcomer(fleet: Fleet, present: Layout) -> bool:

@@ -14,6 +14,8 @@ from coeld.wire.offer import Offer
 NEVER: Final = float("inf")
 SEARCH_INTERVAL_S: Final = 10.0
 """While measurements change, a better layout is searched for at most this often."""
+SEARCHERS_MAX: Final = 8
+"""Only so many of the fastest participants search: one suffices to open a round."""
 SLOWED_GAIN_PERCENT: Final = 10
 """This replaces DRIFT_GAIN_PERCENT after a holder's lasting slowdown, which is no noise."""
 
@@ -25,11 +27,19 @@ class DriftDetector:
         self.due = NEVER
         """`update` must be called at this time, even if no record changes."""
         self._layout: Layout | None = None
-        self._searched: Fleet | None = None
+        self._searched: tuple[Fleet, Fleet] | None = None
         self._next_search_at = -NEVER
 
-    def update(self, swarm: Swarm, layout: Layout, offers: Sequence[Offer], now: float) -> None:
-        """Search again if the interval is over and the offers or the workload have changed."""
+    def update(
+        self,
+        swarm: Swarm,
+        layout: Layout,
+        offers: Sequence[Offer],
+        planned: Sequence[Offer],
+        now: float,
+    ) -> None:
+        """Search again if the interval is over and the offers or the workload have changed. The
+        `offers` would take part for the present users, and the `planned` for the layout's."""
         if layout is not self._layout:
             self.delay_s = None
             self._layout = layout
@@ -39,17 +49,22 @@ class DriftDetector:
             self.due = self._next_search_at
             return
         self.due = NEVER
+        if swarm.me.origin not in (each.origin for each in offers[:SEARCHERS_MAX]):
+            self.delay_s = self._searched = None
+            return
         fleet = fleet_of(swarm.demand, offers, swarm.workload)
-        if fleet != self._searched:
-            self._searched = fleet
+        wider = fleet_of(swarm.demand, planned, swarm.workload) if planned[len(offers) :] else fleet
+        if (fleet, wider) != self._searched:
+            self._searched = fleet, wider
             self._next_search_at = now + SEARCH_INTERVAL_S
-            all_take_part = fleet.devices.keys() >= layout.holders | {swarm.me.origin}
-            self.delay_s = _delay_s(swarm, fleet, layout) if all_take_part else None
+            can_compare = wider.devices.keys() >= layout.holders
+            self.delay_s = _delay_s(swarm, fleet, wider, layout) if can_compare else None
 
 
-def _delay_s(swarm: Swarm, fleet: Fleet, layout: Layout) -> float | None:
-    """Return how long to wait before replacing the layout, or None if that gains too little."""
-    best = plan(fleet, None)
+def _delay_s(swarm: Swarm, bidding: Fleet, fleet: Fleet, layout: Layout) -> float | None:
+    """Return how long to wait before the `bidding` devices replace the layout, or None if that
+    gains too little. The `fleet` also has those that only the layout uses."""
+    best = plan(bidding, None)
     if best is None:
         return None
     present_ns = price_ns(fleet, layout)

@@ -1,8 +1,12 @@
 """Builds the planner's input: the offers of the devices, taken from their records. Pure.
 
 In a large swarm the fastest 8 devices take part, and more until they have room for the model
-ROOM_WANTED times. Speeds within a factor of EQUAL_WITHIN count as equal, so that equal devices get
-equal shares.
+ROOM_WANTED times. These are the *core*. With several users, further devices join it, up to 8 for
+each user and 64 in all. Speeds within a factor of EQUAL_WITHIN count as equal, so that equal
+devices get equal shares.
+
+0.5.0 knows only the core, and would keep opening rounds against a layout that it cannot price. So a
+core with such a member stays as it is, and is priced by the rules of that release.
 """
 
 from collections import Counter, defaultdict
@@ -18,7 +22,8 @@ from coeld.sizing.shares import GROUP_MAX, SHARDS_MAX, WORK_MAX
 from coeld.wire.copying import updated
 from coeld.wire.layout import PARTICIPANTS_MAX, Standing
 from coeld.wire.offer import Offer
-from coeld.wire.records import MeasuredLink
+from coeld.wire.records import LEVEL, MeasuredLink
+from coeld.wire.routes import active_max
 from coeld.wire.workload import DEFAULT_WORKLOAD, WorkloadSummary
 
 CUT_US: Final = 150
@@ -78,6 +83,8 @@ class FleetDevice:
     """Its speeds include this."""
     requests_max: int = 0
     """It coordinates at most this many requests at once; 0 means no limit."""
+    requests_per_stage: bool = False
+    """That limit applies to each stage of its route."""
 
     def read_ns(self, read_bytes: int, multiply_adds: float = 0) -> int:
         reading = read_bytes * 1000 // max(1, self.mb_per_s)
@@ -107,6 +114,16 @@ class Fleet:
     """This is k: with a share x of the experts on disk, a token misses xᵏ of its own. It is 0 until
     measured."""
     workload: WorkloadSummary = DEFAULT_WORKLOAD
+    level: int = LEVEL
+    """This is the lowest `DeviceRecord.level`. All bidders must price by the same rules."""
+    released: frozenset[NodeId] = frozenset()
+    """These devices are present, but take no part any more because there are fewer users."""
+
+    def admitted(self, coordinator: NodeId, stages: int, requests: int) -> int:
+        """Count how many of some requests a device runs at once on a route of so many stages."""
+        device = self.devices[coordinator]
+        is_per_stage = device.requests_per_stage and self.level > 0
+        return min(requests, active_max(device.requests_max, stages, is_per_stage) or requests)
 
     def link(self, source: NodeId, target: NodeId) -> FleetLink:
         return self.links.get((source, target), LAN)
@@ -140,7 +157,8 @@ def fleet_of(
     pipelines = not any(record.device.spans_off for record in records)
     requantizes = not any(record.device.requantize_off for record in records)
     exponent = miss_exponent(records)
-    return Fleet(demand, leveled(devices), links, pipelines, requantizes, exponent, workload)
+    level = min((record.device.level for record in records), default=LEVEL)
+    return Fleet(demand, leveled(devices), links, pipelines, requantizes, exponent, workload, level)
 
 
 def leveled(devices: Mapping[NodeId, FleetDevice]) -> dict[NodeId, FleetDevice]:
@@ -181,6 +199,7 @@ def _device(demand: ModelDemand, record: Offer, crowd_percent: int) -> FleetDevi
         cache_bytes=record.device.cache_bytes,
         pace=record.device.pace,
         requests_max=record.device.requests_max,
+        requests_per_stage=record.device.requests_per_stage,
     )
 
 
@@ -198,7 +217,7 @@ def lasting_offer(record: Offer) -> Offer:
 
 
 def participants(
-    demand: ModelDemand, records: Iterable[Offer], incumbents: Collection[NodeId]
+    demand: ModelDemand, records: Iterable[Offer], incumbents: Collection[NodeId], users: int = 1
 ) -> list[Offer]:
     """Return the lasting offers of the devices that take part in a round. One that keeps failing
     takes part only if the others cannot serve the model, however fast it is."""
@@ -213,7 +232,11 @@ def participants(
     sound = [each for each in ranked if not each.device.relapses.unplaced]
     if len(sound) < len(ranked) and not demand.missing_bytes(_servable(demand, o) for o in sound):
         ranked = sound
-    return ranked[: taking_part(demand, [r.budget_bytes - demand.trunk_bytes for r in ranked])]
+    count = taking_part(demand, [r.budget_bytes - demand.trunk_bytes for r in ranked])
+    core, further = ranked[:count], [each for each in ranked[count:] if each.device.level]
+    if not all(each.device.level for each in core):
+        return core
+    return core + further[: max(0, usable_by(users) - count)]
 
 
 def _servable(demand: ModelDemand, offer: Offer) -> int:
@@ -222,8 +245,8 @@ def _servable(demand: ModelDemand, offer: Offer) -> int:
 
 
 def taking_part(demand: ModelDemand, rooms_bytes: Sequence[int]) -> int:
-    """Count the devices of a round, given the room of each with the fastest first: as many as can
-    share a layer, and more until they have room to spare."""
+    """Count the core of a round, given the room of each device with the fastest first: as many as
+    can share a layer, and more until they have room to spare."""
     count = 0
     wanted_bytes = ROOM_WANTED * demand.bytes_of(demand.all_lots)
     for room_bytes in rooms_bytes[:PARTICIPANTS_MAX]:
@@ -231,6 +254,11 @@ def taking_part(demand: ModelDemand, rooms_bytes: Sequence[int]) -> int:
             count += 1
             wanted_bytes -= demand.usable_bytes(room_bytes)
     return count
+
+
+def usable_by(users: int) -> int:
+    """Count the devices that so many requests can keep busy: a whole group for each."""
+    return min(users * SHARDS_MAX, PARTICIPANTS_MAX)
 
 
 def both_ways(out: MeasuredLink | None, back: MeasuredLink | None) -> FleetLink | None:

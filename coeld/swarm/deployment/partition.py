@@ -53,20 +53,26 @@ def layer_offsets(demand: ModelDemand) -> Offsets:
     return [*accumulate(sizes, initial=0)]
 
 
-@lru_cache(maxsize=32)
 def lot_offsets(demand: ModelDemand, layers: range) -> Offsets:
     """Return the offsets of the layers' lots, in the order in which a Block counts them."""
     if not demand.expert_sizes:
         return range(0, len(layers) * demand.experts * demand.lot_bytes + 1, demand.lot_bytes)
-    by_expert = zip(*_lot_sizes(demand)[layers.start : layers.stop], strict=True)
-    return array("q", accumulate(chain.from_iterable(by_expert), initial=0))
+    return _mixed_offsets(demand, _first_alike(demand)[layers.start : layers.stop])
 
 
 @lru_cache(maxsize=4)
-def _lot_sizes(demand: ModelDemand) -> list[list[int]]:
-    """Return the stored bytes of each lot, by layer and expert."""
+def _first_alike(demand: ModelDemand) -> tuple[int, ...]:
+    """Return for each layer the first whose lots have the same sizes, so that stages of such layers
+    share their cached offsets."""
     stored, _ = demand.expert_sizes
-    return [[size + demand.carried_bytes for size in layer] for layer in stored]
+    return tuple(map(stored.index, stored))
+
+
+@lru_cache(maxsize=64)
+def _mixed_offsets(demand: ModelDemand, layers: tuple[int, ...]) -> Offsets:
+    stored, _ = demand.expert_sizes
+    experts = chain.from_iterable(zip(*(stored[layer] for layer in layers), strict=True))
+    return array("q", accumulate(map(demand.carried_bytes.__add__, experts), initial=0))
 
 
 def cut_layers(

@@ -1,9 +1,9 @@
 """Plans one device's bid: the cheapest layout that it can find for a fleet. Pure.
 
-Every bidder prices the obvious candidates: the fastest or the largest few devices as a pipeline, as
-one tensor-parallel group, and as pipelines of similar groups. It then varies its own role in the
-best of them: out, in another stage, with a larger or a smaller share. Bidders therefore search
-different neighbourhoods, and the auction keeps the best of all.
+Every bidder prices the obvious candidates (`structures`): pipelines, one tensor-parallel group, and
+pipelines of similar groups. It then varies its own role in the best of them: out, in another stage,
+with a larger or a smaller share. Bidders therefore search different neighbourhoods, and the auction
+keeps the best of all.
 
 Stages and ranks are priced in the order of the devices' ids, so shares do not depend on the order
 of joining. The best are then reordered so that holders keep as much as possible of what they have.
@@ -14,7 +14,7 @@ fits no other way. If it exceeds all memory, the cheaper of offloading and requa
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain, pairwise
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from coeld.ids import NodeId
@@ -22,9 +22,8 @@ from coeld.sizing.lot_sets import layer_set
 from coeld.sizing.shares import GROUP_MAX, SHARDS_MAX
 from coeld.swarm.deployment.context import with_context
 from coeld.swarm.deployment.cost import CostModel
-from coeld.swarm.deployment.fleet import Fleet, taking_part
+from coeld.swarm.deployment.fleet import Fleet, taking_part, usable_by
 from coeld.swarm.deployment.outlines import (
-    Group,
     LayoutBuilder,
     Outline,
     Overflow,
@@ -33,6 +32,7 @@ from coeld.swarm.deployment.outlines import (
 )
 from coeld.swarm.deployment.price import Pricing, Times
 from coeld.swarm.deployment.standby import standby_for
+from coeld.swarm.deployment.structures import Structures
 from coeld.wire.layout import Block, Layout, Participant, Standing, ranks, shares, stages
 from coeld.wire.workload import DEFAULT_WORKLOAD
 
@@ -46,6 +46,11 @@ VARIED: Final = 3
 NEAR_PERCENT: Final = 10
 """It also varies those that fewer devices would have, if they cost at most this much more than the
 best. Otherwise one more device could make the search miss a layout that it had found."""
+VARIED_BLOCKS_MAX: Final = 2500
+"""A bidder prices about this many blocks while it varies its role, and as many for its share. That
+keeps a bid short in a large swarm: the agent does nothing else meanwhile."""
+VARIED_BLOCKS_MAX_BESIDE_LONG: Final = 500
+"""This replaces that limit if it has also priced long pipelines for several users."""
 TUNING_STEPS: Final = 6
 TUNING_GAIN_PERCENT: Final = 1
 """Uneven shares must gain this much, so that equal devices get equal ones."""
@@ -97,6 +102,7 @@ def predicted_winner(fleet: Fleet) -> Layout | None:
     """Return the outcome of a round in which all devices that take part bid."""
     ranked = sorted(fleet.devices.items(), key=lambda each: (-each[1].mb_per_s, each[0]))
     count = taking_part(fleet.demand, [device.memory_bytes for _, device in ranked])
+    count = max(count, usable_by(fleet.workload.users))
     fleet = _weighted(replace(fleet, devices=dict(ranked[:count])))
     searches: dict[Overflow, Search] = {}
     bidders = [node for node, _ in ranked[: min(count, 2 * SHARDS_MAX)]]
@@ -155,23 +161,41 @@ class Search:
         self._overflow = overflow
         self._builder = LayoutBuilder(fleet, overflow)
         self._pricing = Pricing(CostModel(fleet, overflow is Overflow.OFFLOAD))
-        self._nodes = [
-            n for n in fleet.devices if fleet.demand.usable_bytes(self._builder.limits[n])
-        ]
+        self._structures = Structures(self._builder)
         self._priced: dict[tuple[Block, ...], LayoutCandidate | None] = {}
+        self._blocks_left = 0
+        """The present variation may price so many more blocks."""
 
     def best(self, bidder: NodeId | None, present: Layout | None) -> LayoutCandidate | None:
         if self._fleet.demand.missing_bytes(self._builder.limits.values()):
             return None
         tried: dict[Structure, LayoutCandidate] = {}
-        promising = self._promising(tried, self._structures())
+        long = dict.fromkeys(self._structures.long())
+        for structure in long:
+            if candidate := self._outlined(self._builder.by_speed(structure)):
+                tried[structure] = candidate
+        promising = self._promising(tried, dict.fromkeys(self._structures.short()))
         found = tried[promising[0]] if promising else None
-        if bidder in self._nodes:
-            varied = (new for each in promising for new in self._other_roles(each, bidder))
-            found = _cheapest(self._tuned(tried[e], bidder) for e in self._promising(tried, varied))
+        if bidder in self._structures.nodes:
+            blocks = VARIED_BLOCKS_MAX_BESIDE_LONG if long else VARIED_BLOCKS_MAX
+            found = self._varied(tried, promising, bidder, blocks)
         if found and present:
             found = self._reordered(found, present)
         return _cheapest([self._kept(present), found or self._over_slow_links()])
+
+    def _varied(
+        self,
+        tried: dict[Structure, LayoutCandidate],
+        promising: list[Structure],
+        bidder: NodeId,
+        blocks: int,
+    ) -> LayoutCandidate | None:
+        """Return the best variation of a bidder's role, and then of its share."""
+        self._blocks_left = blocks
+        roles = (new for each in promising for new in self._structures.other_roles(each, bidder))
+        best = self._promising(tried, takewhile(lambda _: self._blocks_left > 0, roles))
+        self._blocks_left = blocks
+        return _cheapest(self._tuned(tried[each], bidder) for each in best)
 
     def _reordered(self, found: LayoutCandidate, present: Layout) -> LayoutCandidate:
         """Choose the order that moves the fewest lots. Holders may lack the memory to load other
@@ -190,7 +214,7 @@ class Search:
         self, tried: dict[Structure, LayoutCandidate], structures: Iterable[Structure]
     ) -> list[Structure]:
         """Add these structures to `tried`, and return the cheapest few of all."""
-        for structure in dict.fromkeys(structures):
+        for structure in structures:
             if structure not in tried and (candidate := self._balanced(structure)):
                 tried[structure] = candidate
         ranked = sorted(tried, key=lambda each: tried[each].price_ns)
@@ -217,62 +241,6 @@ class Search:
             for other in filter(None, self._priced.values())
         )
 
-    def _structures(self) -> Iterator[Structure]:
-        devices, limits = self._fleet.devices, self._builder.limits
-        by_speed = sorted(self._nodes, key=lambda node: (-devices[node].work, -limits[node]))
-        by_size = sorted(by_speed, key=lambda node: -limits[node])
-        for ranked in dict.fromkeys(map(tuple, (by_speed, by_size, *self._islands(by_speed)))):
-            for nodes in self._prefixes(ranked):
-                islands = self._islands(nodes)
-                options = [*_even_groups(tuple(chain(*islands))), islands]
-                yield from filter(self._is_allowed, map(_ordered, options))
-
-    def _prefixes(self, ranked: Group) -> list[Group]:
-        """Return the shortest few prefixes that have room. All memory is used before any layer is
-        requantized."""
-        if self._overflow is Overflow.REQUANTIZE:
-            return [tuple(self._nodes)]
-        demand, limits = self._fleet.demand, self._builder.limits
-        prefixes = (ranked[: count + 1] for count in range(len(ranked)))
-        roomy = [p for p in prefixes if not demand.missing_bytes(map(limits.__getitem__, p))]
-        return roomy[:SHARDS_MAX]
-
-    def _islands(self, nodes: Sequence[NodeId]) -> list[Group]:
-        """Divide the devices into sets with fast links among them."""
-        islands: list[Group] = []
-        for node in nodes:
-            for at, island in enumerate(islands):
-                if self._fleet.can_group((*island, node)):
-                    islands[at] = (*island, node)
-                    break
-            else:
-                islands.append((node,))
-        return islands
-
-    def _is_allowed(self, structure: Structure) -> bool:
-        if not self._fleet.pipelines:
-            return len(structure) == 1 and len(structure[0]) <= GROUP_MAX
-        return bool(structure) and all(map(self._fleet.can_group, structure))
-
-    def _other_roles(self, structure: Structure, node: NodeId) -> Iterator[Structure]:
-        """Yield the structure without the device, and with it as a stage of its own, in another
-        stage, paired with one rank of that, or in the place of another device."""
-        rest = [tuple(other for other in group if other != node) for group in structure]
-        needs_all_memory = self._overflow is Overflow.REQUANTIZE
-        found = [[*rest, (node,)]]
-        if not needs_all_memory:
-            found.append(rest)
-        for at, group in enumerate(rest):
-            others = rest[:at] + rest[at + 1 :]
-            found.append([*others, (*group, node)])
-            if needs_all_memory:
-                continue
-            for other in group[:SHARDS_MAX]:
-                without = tuple(each for each in group if each != other)
-                found.append([*others, without, (other, node)])
-                found.append([*others, (*without, node)])
-        return filter(self._is_allowed, map(_ordered, found))
-
     def _balanced(self, structure: Structure) -> LayoutCandidate | None:
         """Return the best of a few ways to divide the model by speed."""
         works = {self._fleet.devices[node].work for group in structure for node in group}
@@ -282,7 +250,8 @@ class Search:
     def _tuned(self, found: LayoutCandidate, node: NodeId) -> LayoutCandidate:
         """Change the share of one device step by step, as long as that lowers the price."""
         for _ in range(TUNING_STEPS):
-            others = filter(None, map(self._outlined, _other_shares(found.outline, node)))
+            varied = takewhile(lambda _: self._blocks_left > 0, _other_shares(found.outline, node))
+            others = filter(None, map(self._outlined, varied))
             better = _cheapest(each for each in others if not self._is_poor_trade(each))
             if not better or better.price_ns * 100 > found.price_ns * (100 - TUNING_GAIN_PERCENT):
                 break
@@ -291,7 +260,7 @@ class Search:
 
     def _over_slow_links(self) -> LayoutCandidate | None:
         """Place a model that fits only if some layers are divided, however slow that is."""
-        nodes = tuple(self._nodes[:GROUP_MAX])
+        nodes = tuple(self._structures.nodes[:GROUP_MAX])
         mostly_whole = self._builder.with_shared_rest(nodes) if self._fleet.pipelines else None
         return _cheapest([self._quoted(mostly_whole), self._balanced((nodes,))])
 
@@ -300,7 +269,7 @@ class Search:
         would not take all its requests."""
         if present is None or not self._builder.holds(present.primary):
             return None
-        if not self._is_allowed(tuple(tuple(ranks(s)) for s in stages(present.primary))):
+        if not self._structures.is_allowed(tuple(tuple(ranks(s)) for s in stages(present.primary))):
             return None
         found = self._quoted(present.primary)
         if found is None or found.times < self._pricing.on_blocks(found.blocks, 1):
@@ -308,6 +277,7 @@ class Search:
         return found._replace(price_ns=found.price_ns * (100 - STAYING_BONUS_PERCENT) // 100)
 
     def _outlined(self, outline: Outline | None) -> LayoutCandidate | None:
+        self._blocks_left -= sum(len(stage.weights) for stage in outline or ())
         found = self._quoted(self._builder.blocks(outline)) if outline else None
         return found._replace(outline=outline) if found and outline else None
 
@@ -324,17 +294,6 @@ class Search:
                     price, times, len(ranks(blocks)), blocks, layers, replicas, self._overflow
                 )
         return self._priced[blocks]
-
-
-def _even_groups(nodes: Group) -> Iterator[list[Group]]:
-    """Yield the devices as a pipeline, and in one to SHARDS_MAX groups of nearly equal size."""
-    for count in (len(nodes), *range(1, min(len(nodes), SHARDS_MAX + 1))):
-        borders = (len(nodes) * at // count for at in range(count + 1))
-        yield [nodes[begin:end] for begin, end in pairwise(borders)]
-
-
-def _ordered(groups: Iterable[Iterable[NodeId]]) -> Structure:
-    return tuple(sorted(filter(None, (tuple(sorted(group)) for group in groups))))
 
 
 def _orders(outline: Outline, present: Sequence[Block]) -> Iterator[Outline]:

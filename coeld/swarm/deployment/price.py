@@ -54,11 +54,14 @@ class Pricing:
     def replicas(self, blocks: Sequence[Block]) -> tuple[NodeId, ...]:
         """Return the devices without a block that can hold the model, and answer faster alone."""
         route, holders = stages(blocks), {block.device for block in blocks}
+        others = [node for node in self._roomy if node not in holders]
+        # Several users' requests meet at one coordinator, so that one time settles most devices.
+        shared = self.on_blocks(blocks, self._users) if others and self._users > 1 else None
         return tuple(
             node
-            for node in self._roomy
-            if node not in holders
-            and self._alone(node, 1) < times(self._model, route, node, self._users)
+            for node in others
+            if (shared and self._alone(node, 1) < shared)
+            or self._alone(node, 1) < times(self._model, route, node, self._users)
         )
 
     def price_ns(self, slowest: Times, requantized: int = 0) -> int:
@@ -96,7 +99,7 @@ def times(
     """Time one of several requests on a route. They decode together, as many at a time as the
     coordinator admits, and each waits for the prompts of all."""
     workload = model.fleet.workload
-    admitted = min(requests, model.devices[coordinator].requests_max or requests)
+    admitted = model.fleet.admitted(coordinator, len(route), requests)
     token_ns = model.step_ns(route, coordinator, admitted) * requests // admitted
     prompts_ns = requests * model.prompt_ns(route, coordinator, workload.prompt_tokens)
     return Times(token_ns + prompts_ns // workload.answer_tokens, token_ns)

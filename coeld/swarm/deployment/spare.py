@@ -30,7 +30,8 @@ def slowdown_when_replanned(swarm: Swarm, without: Collection[NodeId]) -> float:
     def best_ns(nodes: Collection[NodeId]) -> float:
         offers = (offer for node, offer in swarm.records.items() if node in nodes)
         sound = (Offer(updated(each.device, relapse_record=None), each.model) for each in offers)
-        fleet = fleet_of(swarm.demand, participants(swarm.demand, sound, ()), swarm.workload)
+        bidders = participants(swarm.demand, sound, (), swarm.workload.users)
+        fleet = fleet_of(swarm.demand, bidders, swarm.workload)
         return max(1, found.price_ns) if nodes and (found := plan(fleet, None)) else math.inf
 
     rest_ns = best_ns(swarm.records.keys() - without)

@@ -5,7 +5,14 @@ from collections.abc import Iterable
 from coeld.ids import NodeId
 from coeld.sizing.facts import NodeConfig
 from coeld.wire.demand import STORE_FORMAT_MAX
-from coeld.wire.records import MESSAGE_BYTES_MAX, NO_MODEL, RECORDS_MAX, DeviceRecord, Release
+from coeld.wire.records import (
+    LEVEL,
+    MESSAGE_BYTES_MAX,
+    NO_MODEL,
+    RECORDS_MAX,
+    DeviceRecord,
+    Release,
+)
 from coeld.wire.rollout import RolloutProgress
 
 DELTA_BYTES_MAX = MESSAGE_BYTES_MAX - 1024  # the rest is for the envelope
@@ -25,6 +32,8 @@ def first_record(node: NodeId, incarnation: int, config: NodeConfig) -> DeviceRe
         cores=config.cores,
         cpu_mask=config.cpu_mask,
         requests_max=config.requests_max,
+        requests_per_stage=config.requests_per_stage,
+        level=LEVEL,
         spans_off=not config.spans,
         models=(NO_MODEL,),
         coeld_version=config.coeld_version,

@@ -26,7 +26,7 @@ from coeld.planning.fit import (
     published_bytes,
     smaller_file,
 )
-from coeld.planning.fleet import Machine, read_fleet, swarm_machines
+from coeld.planning.fleet import LINKS, Machine, link_name, read_fleet, swarm_machines
 from coeld.planning.forecast import Workload, choose_width, forecast
 from coeld.planning.shape import ShapeFile, find_demand
 from coeld.sizing.facts import ModelDemand
@@ -49,12 +49,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--model", metavar="NAME|SHAPE", help="an installed model, a catalogue NAME[:TYPE], a "
         "known shape, a shape.toml, a folder with a config.json, or hf:ORG/NAME",
     )  # fmt: skip
-    where = parser.add_mutually_exclusive_group()
-    where.add_argument(
-        "--devices", metavar="FLEET", help="a fleet.toml, or a line such as 4xraspberry-pi-5,n100"
-    )
-    where.add_argument("--swarm", action="store_true", help="the devices of the running swarm")
-    add_socket_options(parser)
+    _add_device_options(parser)
     parser.add_argument(
         "--bits", type=int, choices=(8, 4, 3, 2), help="bits per expert weight; default: what fits"
     )
@@ -114,6 +109,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print one JSON object")
 
 
+def _add_device_options(parser: argparse.ArgumentParser) -> None:
+    where = parser.add_mutually_exclusive_group()
+    where.add_argument(
+        "--devices", metavar="FLEET", help="a fleet.toml, or a line such as 4xraspberry-pi-5,n100"
+    )
+    where.add_argument("--swarm", action="store_true", help="the devices of the running swarm")
+    parser.add_argument(
+        "--link",
+        type=_link,
+        metavar="KIND",
+        help=f"the link of every device: {', '.join(LINKS)} (default: as in the fleet file or as "
+        "measured, else ethernet)",
+    )
+    add_socket_options(parser)
+
+
 class _Subject(NamedTuple):
     """Holds the model that is planned, and what is known about its file."""
 
@@ -133,6 +144,14 @@ def _quant(text: str) -> str:
     return text.upper()
 
 
+def _link(text: str) -> str:
+    if not (name := link_name(text)):
+        raise argparse.ArgumentTypeError(
+            f"invalid choice: {text!r} (choose from {', '.join(LINKS)})"
+        )
+    return name
+
+
 def run(arguments: argparse.Namespace) -> int:
     if arguments.list:
         show_known()
@@ -147,6 +166,8 @@ def run(arguments: argparse.Namespace) -> int:
     machines = swarm_machines(status) if status else read_fleet(arguments.devices)
     if not arguments.json:
         machines = tuple(replace(machine, name=printable(machine.name)) for machine in machines)
+    if arguments.link:
+        machines = tuple(replace(machine, link=arguments.link, links=()) for machine in machines)
     if arguments.budget_mb:
         budget_bytes = arguments.budget_mb * 1_000_000
         machines = tuple(replace(machine, budget_bytes=budget_bytes) for machine in machines)

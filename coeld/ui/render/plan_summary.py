@@ -12,6 +12,8 @@ from coeld.planning.forecast import (
     rooms_bytes,
 )
 from coeld.planning.memory import copied_tokens
+from coeld.swarm.summary import NAMED_MAX
+from coeld.wire.layout import PARTICIPANTS_MAX
 
 GAIN_MIN: Final = 1.05
 """A change that is predicted to bring less is not recommended."""
@@ -171,7 +173,13 @@ def _unused(plan: Forecast) -> list[str]:
     if plan.runs:
         both = zip(plan.machines, plan.owned, strict=True)
         if idle := [m.name for m, lots in both if not lots and m.name not in plan.replica_names]:
-            lines.append(f"No share of the work goes to {', '.join(idle)}.")
+            more = f" and {len(idle) - NAMED_MAX} more" if len(idle) > NAMED_MAX else ""
+            lines.append(f"No share of the work goes to {', '.join(idle[:NAMED_MAX])}{more}.")
+    if len(plan.machines) > PARTICIPANTS_MAX:
+        lines.append(
+            f"At most {PARTICIPANTS_MAX} devices compute a model, and the others pass requests on. "
+            "To use more, run several swarms behind one proxy (docs/scaling.md)."
+        )
     if gpus := [machine.name for machine in plan.machines if machine.has_gpu]:
         lines.append(f"Only CPUs are counted, not the GPU of {', '.join(gpus)}.")
     return lines

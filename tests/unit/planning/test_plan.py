@@ -140,8 +140,8 @@ def test_mistakes_in_a_shape_are_named(change: tuple[str, str], said: str) -> No
         ("[[device]]", "line 1: the key device[0].profile is missing"),
         ('[[device]]\nprofile = "pi9"', "must be one of"),
         (
-            f'[[device]]\nprofile = "{PI5}"\ncount = 65',
-            "line 3: device[0].count = 65: must be a whole number between 1 and 64",
+            f'[[device]]\nprofile = "{PI5}"\ncount = 257',
+            "line 3: device[0].count = 257: must be a whole number between 1 and 256",
         ),
         (
             f'[[device]]\nprofile = "{PI5}"\nmemory_gb = -1',
