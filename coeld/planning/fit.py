@@ -52,7 +52,7 @@ def smaller_file(
         if lacking(demand, machines, usage.context_tokens):
             continue
         if (found := fit(demand, machines, False, usage))["fits"]:
-            about = {"name": file.typed_name, "download_bytes": file.download_bytes}
+            about = {"name": file.typed_name, "download_bytes": file.total_download_bytes}
             return about | {"tokens_per_s": found["tokens_per_s"]}
     return None
 
