@@ -35,11 +35,16 @@ LETTERS: Final = {
     "s": "top_n_sigma", "y": "typ_p", "x": "xtc", "a": "adaptive_p", "i": INFILL,
 }  # fmt: skip
 """A chain may also be a string of these."""
+STEPS_MAX: Final = 64
 NAMES: Final = {"temp": "temperature", "nucleus": "top_p", "typical": "typ_p", "typ": "typ_p"}
 
 
 def steps_of(chain: object) -> list[str]:
     """Raises BadRequest."""
+    if isinstance(chain, str | list) and len(chain) > STEPS_MAX:
+        raise BadRequest(
+            f"samplers: at most {STEPS_MAX} steps are allowed. Send fewer.", "samplers"
+        )
     if isinstance(chain, str):
         return [LETTERS.get(letter, letter) for letter in chain]
     if not (isinstance(chain, list) and all(isinstance(name, str) for name in chain)):

@@ -67,6 +67,8 @@ def test_a_prompt_has_many_forms(given: Any, prompts: list) -> None:
         ({"samplers": ["novel"]}, "samplers"),
         ({"n_probs": 21}, "n_probs"),
         ({"samplers": [1]}, "samplers"),
+        ({"samplers": "x" * 65}, "samplers"),
+        ({"samplers": ["dry"] * 65}, "samplers"),
         ({"logit_bias": [[1, True]]}, "logit_bias"),
     ],
 )
