@@ -7,15 +7,16 @@ from hypothesis import strategies as st
 from lab.models.tiny_configs import VOCAB
 from lab.models.tiny_vision import IMAGES
 from tests.fuzz.grammars import (
+    ALL_SCHEMAS,
     COUNTS,
     FRAGMENTS,
     GRAMMARS,
     KEYS,
     REGEXES,
-    SCHEMAS,
     TEXTS,
     VALUES,
     damaged,
+    large,
     merged,
     mostly,
     pick,
@@ -74,17 +75,17 @@ REASONING = merged(
     some(1, reasoning_budget_tokens=BUDGETS),
     mostly(record(), record(chat_template_kwargs=st.dictionaries(TEMPLATE_VARIABLES, VALUES))),
 )
-FORMAT = record(type="json_schema", schema=SCHEMAS, strict=FLAGS)
+FORMAT = record(type="json_schema", schema=ALL_SCHEMAS, strict=FLAGS)
 FORMS = some(
     1,
     grammar=GRAMMARS,
-    regex=REGEXES,
+    regex=mostly(REGEXES, large("regex")),
     guided_choice=st.lists(TEXTS, max_size=3),
     response_format=record(type="json_schema", json_schema=FORMAT) | record(type="json_object"),
 )
 NAMES = pick("f", "f.g", "é/1")
 TOOLS = st.lists(
-    record(name=NAMES, description=TEXTS, parameters=SCHEMAS, strict=pick(False, False, True)),
+    record(name=NAMES, description=TEXTS, parameters=ALL_SCHEMAS, strict=pick(False, False, True)),
     max_size=2,
     unique_by=lambda tool: tool["name"],
 )
@@ -98,7 +99,7 @@ _TURNS = st.one_of(
     st.builds(Turn, st.just("assistant"), _PARTS, thoughts=_PARTS | st.just([]), calls=_CALLS),
 )
 _LAST_TURNS = mostly(_QUESTIONS, _TURNS, 3)
-_OLLAMA = some(3, format=SCHEMAS | pick("json"), logprobs=FLAGS, truncate=FLAGS, shift=FLAGS)
+_OLLAMA = some(3, format=ALL_SCHEMAS | pick("json"), logprobs=FLAGS, truncate=FLAGS, shift=FLAGS)
 _LLAMACPP = merged(
     FORMS,
     some(3, n_probs=LOGPROBS, n_indent=COUNTS, n_cmpl=pick(2), samplers=pick("kt", "i", "etkpm")),

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from coeld.engine.serving.text.dialects import MARKS
 from coeld.engine.serving.text.schemas import ENFORCED
+from tests.harness.large_constraints import SHAPES, linked
 
 
 def examples(strategy, seed: int) -> Iterator:
@@ -96,6 +97,15 @@ def _expressions(atoms, space: str):
     )
 
 
+def large(kind: str):
+    """Long chains and wide lists, of any size up to twice the limits."""
+
+    def sized(build, most: int):
+        return pick(0.01, 0.1, 0.5, 1, 2).map(lambda share: build(int(share * most)))
+
+    return st.one_of([sized(build, most) for of, build, most, _ in SHAPES.values() if of == kind])
+
+
 REGEXES = _expressions(
     mostly(
         pick("a", "ab", ".", "[a-c]", r"\d", r"\w", "é", "/", '"', r"[^\s\S]", "(?i:k)"),
@@ -113,11 +123,12 @@ _RULES = _expressions(
 _LARK = _expressions(
     pick('"a"', "start", "X", "<[2]>", "<[3-9]>", "<[999]>", "<think>", "%json {}", "@form"), " "
 )
-GRAMMARS = mostly(
+_SMALL_GRAMMARS = mostly(
     filled("root ::= %s\nx ::= %s\ny ::= %s", _RULES, _RULES, _RULES),
     filled("start: %s\nX: /%s/", _LARK, REGEXES) | filled("root ::= %s", TEXTS),
     4,
 )
+GRAMMARS = mostly(_SMALL_GRAMMARS, large("grammar"))
 
 _TYPES = pick("string", "integer", "number", "boolean", "null", "array", "object")
 _BOUNDS = dict.fromkeys(("minimum", "maximum", "exclusiveMinimum", "multipleOf"), NUMBERS)
@@ -164,6 +175,18 @@ def _containers(part):
 
 _PARTS = nested(_LEAVES, _containers, 2)
 SCHEMAS = merged(mostly(_objects(_PARTS), _PARTS, 3), record(**{"$defs": record(x=_PARTS)}))
+
+
+@st.composite
+def _chains(draw):
+    """A random container is repeated, each time around a reference to the next."""
+    link = json.dumps(draw(_containers(st.just({"$ref": "next"}))))
+    count = draw(pick(5, 20, 150, 450, 1500))
+    return linked(count, lambda one: json.loads(link.replace('{"$ref": "next"}', json.dumps(one))))
+
+
+ALL_SCHEMAS = mostly(SCHEMAS, _chains() | large("json_schema"), 12)
+"""Only a daemon gets these, since it checks the limits."""
 
 
 _FIELDS = pick(*sorted(ENFORCED), "$id", "x-guidance", "keep_alive", "namespace", "function", "id")

@@ -9,6 +9,7 @@ from tests.fuzz.bodies import PATHS, Case, cases
 from tests.fuzz.grammars import examples
 from tests.fuzz.models import MODELS, store_with
 from tests.fuzz.server import ENDS, objects_in, served
+from tests.harness.large_constraints import request_fields
 
 pytestmark = pytest.mark.swarm
 
@@ -28,6 +29,10 @@ LATE_DEAD_END = {
 FINDINGS = {
     "smallest integer": ("chat", {"json_schema": {"const": -(2**63)}}),
     "large divisor": ("chat", {"json_schema": {"type": "integer", "multipleOf": 2**31 - 1}}),
+    "chain of references": ("text", request_fields("chain", 1000)),
+    "chain of rules": ("text", request_fields("Lark chain", 3000)),
+    "many required names": ("text", request_fields("required", 50_000)),
+    "copies of copies": ("text", request_fields("doubling", 30)),
     "allowed tool that is no object": (
         "chat",
         {"tool_choice": {"allowed_tools": {"tools": [{"function": 1}]}}},

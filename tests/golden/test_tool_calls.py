@@ -1,6 +1,7 @@
 """Tool calls of a trained model. Granite does not use the marker that its template documents."""
 
 import json
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -50,10 +51,17 @@ def test_two_cities_give_two_calls(ask, choice: str) -> None:
 
 
 @pytest.mark.slow
-def test_an_object_without_a_schema_is_not_left_empty(ask) -> None:
+def test_an_object_without_a_schema_is_on_one_line_and_not_left_empty(ask) -> None:
+    any_object = OutputFormat(kind="json_schema", value={})
     question = "Who pays, and how much? Answer in JSON.\n\nRita pays 41 euros for the lunch."
-    heard = ask(question, form=OutputFormat(kind="json_schema", value={}))
-    assert "Rita" in json.loads(heard.text).values()
+    flat = ask(question, form=any_object).text
+    nested = ask(
+        "Give a person as JSON, with a name and a list of two hobbies.", form=any_object
+    ).text
+    assert "Rita" in json.loads(flat).values()
+    assert "\n" not in flat + nested
+    assert "[" in nested
+    assert not re.search(r"[{\[]\s*[}\]]", nested)
 
 
 @pytest.mark.slow

@@ -2,12 +2,13 @@
 
 import secrets
 import string
+import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from itertools import groupby
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from msgspec import convert
 from msgspec.structs import replace
@@ -15,7 +16,8 @@ from msgspec.structs import replace
 from coeld.engine.core.repetition import RepetitionGuard, requested_count
 from coeld.engine.core.request import EchoRequest, FinishReason, Request
 from coeld.engine.core.sampler import Sampler
-from coeld.engine.model.batch import RowCount, Usage
+from coeld.engine.model.batch import RowCount
+from coeld.engine.serving.costs import pruning_of, split_of, wire_of
 from coeld.engine.serving.sampling_defaults import recommended_for, sampling_of
 from coeld.engine.serving.text.call_mask import CallMask
 from coeld.engine.serving.text.calls import Parsed
@@ -23,7 +25,7 @@ from coeld.engine.serving.text.chat_template import offered, unused_fields
 from coeld.engine.serving.text.dead_ends import without_dead_ends
 from coeld.engine.serving.text.dialects import HARMONY, HERMES, Expected, Thoughts, thoughts_after
 from coeld.engine.serving.text.echo import PromptEcho
-from coeld.engine.serving.text.grammars import grammar_of
+from coeld.engine.serving.text.grammars import ANY_OBJECT, grammar_of
 from coeld.engine.serving.text.line_limits import LineLimits
 from coeld.engine.serving.text.masks import Mask, Masking, in_lark
 from coeld.engine.serving.text.output_parser import OutputParser, OutputPiece
@@ -34,7 +36,8 @@ from coeld.engine.serving.text.schemas import enforceable, enforceable_tool
 from coeld.engine.serving.text.tokenizer import Context, ModelText, Stream
 from coeld.engine.serving.vision.images import Files
 from coeld.errors import BadRequest, CoeldError
-from coeld.store.shape import REQUANTIZED_BITS, Shape
+from coeld.sizing.constraints import check_limits
+from coeld.store.shape import REQUANTIZED_BITS
 from coeld.wire import requests as events
 from coeld.wire.images import OMITTED, without
 from coeld.wire.ipc.events import Payload
@@ -50,6 +53,7 @@ REPORT_S: Final = 0.5
 answer that is not streamed: each event wakes the agent, which takes a core from the kernels."""
 HELD_TOKENS_MAX: Final = 32
 """The ids and log probabilities of this many tokens may wait for their text."""
+_MAKING_TABLE: Final = threading.Lock()
 
 
 class AnswerHost(Protocol):
@@ -82,6 +86,26 @@ class PromptReport(NamedTuple):
     shortened_descriptions: bool
 
 
+class Prepared(NamedTuple):
+    """Holds the parts of a request that may take long to build."""
+
+    prompt: Prompt
+    report: PromptReport
+    stream: Stream
+    mask: Mask | None
+    budget: ReasoningBudget | None
+
+
+def prepare(
+    ask: GenerationRequest, files: Files, text: ModelText, context: Context, host: AnswerHost
+) -> Prepared:
+    """Any thread may call it. Raises BadRequest, ContextTooLong."""
+    check_limits(ask)
+    prompt = prompt_for(text, ask, context, files)
+    report = _report(text, ask, prompt, context)
+    return Prepared(prompt, report, *_output_format(text, ask, prompt.source, prompt.tokens, host))
+
+
 def request_for(
     ask: GenerationRequest,
     files: Files,
@@ -90,12 +114,11 @@ def request_for(
     kl_budget: float,
     sink: OutputSink,
     host: AnswerHost,
+    prepared: Prepared | None = None,
 ) -> Request:
     """Build the request for the scheduler. `files` are the images of `ask`, and `kl_budget` applies
     if it sets none. Raises BadRequest, ContextTooLong."""
-    prompt = prompt_for(text, ask, context, files)
-    report = _report(text, ask, prompt, context)
-    stream, mask, budget = _output_format(text, ask, prompt.source, prompt.tokens, host)
+    prompt, report, stream, mask, budget = prepared or prepare(ask, files, text, context, host)
     if not ask.shift:
         context = context.at_most(ask.context_tokens)
     param = "prompt" if ask.messages is None else "messages"
@@ -188,7 +211,7 @@ def _output_format(
     try:
         expected = _expected(text, ask, prompt)
         reader = None if ask.messages is None else OutputParser(expected)
-        mask = _mask(text, expected, reader, host) if _needs_grammar(ask, expected) else None
+        mask = _mask(text, ask, expected, reader, host) if _needs_grammar(ask, expected) else None
     except RecursionError:
         param = "response_format" if ask.form else "tools"
         raise BadRequest(f"{param}: a schema is nested too deeply. Flatten it.", param) from None
@@ -239,25 +262,38 @@ def _expected(text: ModelText, ask: GenerationRequest, prompt: str) -> Expected:
 def _enforceable_form(form: OutputFormat) -> OutputFormat:
     if form.kind != "json_schema":
         return in_lark(form)
-    schema = {"type": "object"} if form.value == {} else form.value
+    schema = ANY_OBJECT if form.value == {} else form.value
     schema = enforceable(schema, form.strict, "response_format", "the schema")
     return replace(form, value=without_dead_ends(schema, "response_format"))
 
 
 def _mask(
-    text: ModelText, expected: Expected, reader: OutputParser | None, host: AnswerHost
+    text: ModelText,
+    ask: GenerationRequest,
+    expected: Expected,
+    reader: OutputParser | None,
+    host: AnswerHost,
 ) -> Mask:
     """Build the mask that keeps an answer to its form, and calls to the schemas of their tools.
     Raises BadRequest."""
-    if text.masking is None:
-        vocab, ends = text.manifest.shape.vocab, text.eos_tokens
-        with host.pausing():
-            text.masking = Masking(text.tokenizer, vocab, ends)
-    grammar = grammar_of(expected, text.masking.marks)
+    with _MAKING_TABLE:
+        if text.masking is None:
+            with host.pausing():
+                text.masking = Masking(text.tokenizer, text.manifest.shape.vocab, text.eos_tokens)
     param = "response_format" if expected.form else "tools"
-    if reader and expected.tools:
-        return CallMask(text.masking, grammar, param, expected, reader)
-    return Mask(text.masking, grammar, param, expected.has_schema)
+
+    def compiled(indented: bool) -> Mask:
+        grammar = grammar_of(expected, text.masking.marks, indented)
+        if reader and expected.tools:
+            return CallMask(text.masking, grammar, param, expected, reader)
+        return Mask(text.masking, grammar, param, expected.has_schema)
+
+    mask, inherited = compiled(indented=False), [*ask.relayed.tokens] if ask.relayed else []
+    if inherited and expected.form and expected.form.value == ANY_OBJECT:
+        text.check(inherited, "tokens")
+        if mask.allowed(inherited) < len(inherited):
+            return compiled(indented=True)
+    return mask
 
 
 class OutputProcessor:
@@ -408,11 +444,11 @@ class OutputProcessor:
             reasoning_budget_reached=bool(self._sampler.budget and self._sampler.budget.is_reached),
             prefill_s=round(request.stats.prefill_s, 6),
             decode_s=round(request.stats.decode_s, 6),
-            prefill_split=_split(request.stats.prefill_usage),
-            decode_split=_split(request.stats.decode_usage) | request.stats.drafts(),
+            prefill_split=split_of(request.stats.prefill_usage),
+            decode_split=split_of(request.stats.decode_usage) | request.stats.drafts(),
             stalls=[round(stall_s, 3) for stall_s in request.stalls.durations_s],
-            wire=_wire(request, shape),
-            pruning=_pruning(request) if request.kl_budget else None,
+            wire=wire_of(request, shape),
+            pruning=pruning_of(request) if request.kl_budget else None,
             gpu=request.stats.prefill_usage.gpu_passes + request.stats.decode_usage.gpu_passes > 0,
             onnxruntime_rows=request.stats.rows[RowCount.ONNXRUNTIME],
             requantized={
@@ -425,54 +461,3 @@ class OutputProcessor:
 
     def failed(self, _request: Request, error: CoeldError) -> None:
         self._send(Failure.of(error))
-
-
-def _split(usage: Usage) -> dict[str, float]:
-    """Break down the time and the bytes of one phase. `experts_s` is part of `trunk_s`."""
-    times = {name: round(getattr(usage, name), 6) for name in ("trunk_s", "wire_s", "wait_s")}
-    sizes = {name: round(getattr(usage, name)) for name in ("sent_bytes", "received_bytes", "cuts")}
-    return times | {"experts_s": 0.0} | sizes
-
-
-def _pruning(request: Request) -> dict[str, Any]:
-    """Describe how the prompt was pruned, or why it was not. `experts` has the pruned tokens'
-    nominal experts per layer. `pages` counts the KV pages in pruned windows, over all layers and
-    heads, and `skipped_pages` those not read."""
-    pruning = None if request.unpruned_reason else request.pruning
-    return {
-        "pruned": pruning is not None,
-        "reason": request.unpruned_reason or None,
-        "tokens": request.stats.pruned_tokens,
-        "experts": [*pruning.experts] if pruning else [],
-        "pages": request.stats.rows[RowCount.PAGES],
-        "skipped_pages": request.stats.rows[RowCount.SKIPPED_PAGES],
-    }
-
-
-def _wire(request: Request, shape: Shape) -> dict[str, float]:
-    """Sum up the size of the transfers, the precision that they lost, and the rows saved.
-
-    Bytes are activations to and from the coordinator: as sent, unpacked, and estimated for an exact
-    request. Token rows are those that groups have all-reduced, two for a token and layer. Pairs are
-    the prompt's expert rows: all in an exact request, and those not computed. Fused rows were
-    borrowed, and patches are those of images among them."""
-    patches = request.images.fused_patches if request.images else 0
-    limits = request.pruning.experts if request.pruning else b""
-    skipped = request.stats.pruned_tokens * limits.count(0) * (shape.top_k // shape.slices)
-    fused, dropped = (request.stats.rows[kind] for kind in (RowCount.FUSED, RowCount.DROPPED))
-    both = request.stats.prefill_usage, request.stats.decode_usage
-    return {
-        "kl_budget": request.kl_budget,
-        "kl_estimate": round(
-            sum(u.kl_sum for u in both) / max(1, request.stats.computed_tokens), 6
-        ),
-        "rows_bytes": round(sum(u.sent_bytes + u.received_bytes for u in both)),
-        "float32_bytes": round(sum(4 * u.values for u in both)),
-        "exact_bytes": request.stats.exact_bytes(shape),
-        "token_rows": request.stats.token_rows,
-        "exact_token_rows": request.stats.rows[RowCount.GROUP_ROWS],
-        "exact_pairs": request.stats.exact_pairs(shape),
-        "pruned_pairs": skipped + dropped + fused,
-        "fused_rows": fused + patches,
-        "fused_patches": patches,
-    }

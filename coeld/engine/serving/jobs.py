@@ -1,9 +1,9 @@
 """Runs a slot's requests on its scheduler thread, as jobs.
 
 A job is a generator that yields after each short step, so that running answers continue while a
-large input is tokenized or an image is decoded. A chat prompt is prepared in one step, during which
-this model's scheduler pauses. A job that needs the model's layers ends by submitting a request to
-the scheduler.
+large input is tokenized, an image is decoded or a grammar is compiled. A plain chat prompt is
+prepared in one step, during which this model's scheduler pauses. A job that needs the model's
+layers ends by submitting a request to the scheduler.
 """
 
 import random
@@ -24,12 +24,13 @@ from coeld.engine.core.request import Request
 from coeld.engine.model.activity import Activity
 from coeld.engine.model.progress import PROGRESS, pausing
 from coeld.engine.parallel.transport.board import not_covered
-from coeld.engine.serving.answer import OutputSink, request_for
+from coeld.engine.serving.answer import OutputSink, prepare, request_for
 from coeld.engine.serving.conversations.turns import TurnTracker
 from coeld.engine.serving.embeddings import Embedder
 from coeld.engine.serving.open_model import REPLACED, OpenModel
 from coeld.engine.serving.pruning.pruner import Pruner
 from coeld.engine.serving.replies import Replies, Reply
+from coeld.engine.serving.text.background import in_background
 from coeld.engine.serving.text.prompts import prompt_of
 from coeld.engine.serving.text.tokenizer import (
     BREAK,
@@ -139,15 +140,15 @@ class JobRunner:
             work, table = _work_of(command), model.board.table
             if table and (refusal := table.refusal(work.trace_id)):
                 raise refusal
-            self._step(self._job_for(command, model, reply, work.trace_id), model, reply, work)
+            self._step(self._job_for(command, model, reply, work), model, reply, work)
 
-    def _job_for(self, command: SlotRequest, model: OpenModel, reply: Reply, trace_id: int) -> Job:
+    def _job_for(self, command: SlotRequest, model: OpenModel, reply: Reply, work: WorkItem) -> Job:
         assert self.turns is not None
         match command:
             case Generate(ask=ask):
-                return self._generate(model, ask, reply)
+                return self._generate(model, ask, reply, work)
             case EmbedTexts():
-                return self._embed(model, command, reply, trace_id)
+                return self._embed(model, command, reply, work.trace_id)
             case TokenizeText(text=value, special=special, plain=plain):
                 value = model.text.escaper.escaped(value) if plain else value
                 return tokenize(model.text, value, special)
@@ -195,7 +196,9 @@ class JobRunner:
                 model.load_text()
         return model
 
-    def _generate(self, model: OpenModel, ask: GenerationRequest, reply: Reply) -> Job:
+    def _generate(
+        self, model: OpenModel, ask: GenerationRequest, reply: Reply, work: WorkItem
+    ) -> Job:
         files: Files = {}
         if ask.images:
             if ask.relayed and ask.relayed.is_remote and model.text.images.vision is None:
@@ -203,14 +206,20 @@ class JobRunner:
             ask, files = yield from model.text.images.reading(ask)
 
         context, relayed = _context_for(ask, model.context), ask.relayed
-
-        def build(ask: GenerationRequest, sink: OutputSink) -> Request:
-            return request_for(ask, files, model.text, context, self._kl_budget, sink, self)
-
         assert self.turns is not None
         ask = self.turns.recalled(ask)
         if relayed and ask.date_s is None:
             ask = replace(ask, date_s=time.time())
+        prepared = None
+        if ask.form or ask.tools:
+            preparing = partial(prepare, ask, files, model.text, context, self)
+            yield (future := in_background(preparing, reply.cancelled, work))
+            prepared = future.result()
+
+        def build(ask: GenerationRequest, sink: OutputSink) -> Request:
+            budget = self._kl_budget
+            return request_for(ask, files, model.text, context, budget, sink, self, prepared)
+
         request = self.turns.begin(ask, files, reply, build)
         request.cancelled, request.ticket = reply.cancelled, ask.ticket
         if request.kl_budget:

@@ -29,6 +29,7 @@ from coeld.agent.api.openai.nulls import Fields, present, without_nulls
 from coeld.agent.api.openai.samplers import INFILL, sampler_fields, steps_of
 from coeld.agent.api.openai.unsupported import EVERYWHERE, NEUTRAL, REMEDIES
 from coeld.errors import BadRequest
+from coeld.sizing.constraints import check_limits
 from coeld.wire.defaults import Defaults
 from coeld.wire.images import marks_in
 from coeld.wire.nesting import values_by_depth
@@ -230,6 +231,7 @@ def parse(kind: Kind, body: bytes | dict[str, Any], ignored: Iterable[str] = ())
         for source in sources
         for i in range(params.n)
     )
+    check_limits(asks[0])
     return ParsedBody(
         kind,
         params.model,

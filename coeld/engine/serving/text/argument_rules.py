@@ -10,14 +10,18 @@ from collections.abc import Callable
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
-from coeld.engine.serving.text.schemas import Schema, alternatives, problem, resolved, standalone
+from coeld.engine.serving.text.schemas import Schema, alternatives, constraints, resolved
 from coeld.engine.serving.text.strings import ANY, either, literal, text_of
+from coeld.engine.serving.text.validation import SchemaParts
+from coeld.errors import BadRequest
 
 if TYPE_CHECKING:
     from llguidance import LLTokenizer
 
 PROPERTIES_MAX: Final = 64
 """A rule's parameter has this many bits."""
+GRAMMAR_CHARS_MAX: Final = 16 << 20
+"""Each value that is left to llguidance brings a copy of the definitions that it refers to."""
 OBJECT: Final = {"type", "properties", "required", "additionalProperties"}
 JSON_OPTIONS: Final = {
     "whitespace_flexible": False,
@@ -42,7 +46,7 @@ class Lark:
         """With `one_line`, whitespace inside JSON (WS) is a single space."""
         self.lines = ["%llguidance {}", *TERMINALS, 'WS: " "' if one_line else "WS: GAP"]
         self._names: dict[tuple[str, str, str], str] = {}
-        self._count = 0
+        self._count = self._chars = 0
 
     def new_name(self, prefix: str = "r") -> str:
         self._count += 1
@@ -59,8 +63,16 @@ class Lark:
         return self._define("r", "[lazy]", body)
 
     def _define(self, prefix: str, options: str, body: str) -> str:
+        """Raises BadRequest."""
         key = prefix, options, body
         if key not in self._names:
+            self._chars += len(body)
+            if self._chars > GRAMMAR_CHARS_MAX:
+                raise BadRequest(
+                    f"tools: their grammar exceeds the limit of {GRAMMAR_CHARS_MAX} characters. "
+                    "Offer fewer tools, or use fewer references in their schemas.",
+                    "tools",
+                )
             self._names[key] = self.new_name(prefix)
             self.lines.append(f"{self._names[key]}{options}: {body}")
         return self._names[key]
@@ -70,7 +82,7 @@ class ArgumentRules:
     """Adds the rules for one tool, whose schema llguidance accepts."""
 
     def __init__(self, lark: Lark, root: Schema) -> None:
-        self._lark, self._root = lark, root
+        self._lark, self._root, self._parts = lark, root, SchemaParts(root)
         self._names: dict[str, str] = {}
 
     def as_json(self) -> str:
@@ -99,7 +111,7 @@ class ArgumentRules:
         if self._is_simple_array(schema):
             item = f"WS? {self._value(schema['items'])}"
             return f'"[" ({item} ("," {item})*){"" if schema.get("minItems") else "?"} WS? "]"'
-        whole = standalone(schema, self._root) | {"x-guidance": JSON_OPTIONS}
+        whole = self._parts.standalone(schema) | {"x-guidance": JSON_OPTIONS}
         return self._lark.rule(f"%json {json.dumps(whole)}")
 
     def _is_simple_array(self, schema: Schema) -> bool:
@@ -114,7 +126,7 @@ class ArgumentRules:
         if schema is False:
             return False
         found = resolved(schema, self._root)
-        return found.keys() <= {"type"} or not problem(standalone(found, self._root))
+        return found.keys() <= {"type"} or not self._parts.problem(constraints(schema))
 
     def _members(self, schema: Schema, member: Callable[[str, Any], str], separator: str) -> str:
         """Match each property at most once, and every required one."""

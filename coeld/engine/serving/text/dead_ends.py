@@ -22,13 +22,23 @@ def dead_end(param: str, why: str) -> BadRequest:
 def without_dead_ends(root: Schema, param: str) -> Schema:
     """Return a schema for the same values, without the references that no finite value fits.
     Raises BadRequest if none fits the whole."""
-    endless = {str(part["$ref"]) for part in subschemas(root).values() if "$ref" in part}
-    while finite := {ref for ref in endless if not _needs(target_of(ref, root), endless)}:
+    endless = _references_in(root)
+    users: dict[str, set[str]] = {ref: set() for ref in endless}
+    for ref in endless:
+        for used in _references_in(target_of(ref, root)) & endless:
+            users[used].add(ref)
+    doubtful = endless
+    while finite := {ref for ref in doubtful if not _needs(target_of(ref, root), endless)}:
         endless -= finite
+        doubtful = {user for ref in finite for user in users[ref]} & endless
     if _needs(root, endless):
         raise dead_end(param, f"the recursion through {min(endless)[:200]!r} never ends")
     nothing = {"allOf": [False]}
     return dict(mapped(root, lambda part, _: nothing if str(part.get("$ref")) in endless else part))
+
+
+def _references_in(schema: Any) -> set[str]:
+    return {str(part["$ref"]) for _, part in subschemas(schema) if "$ref" in part}
 
 
 def _needs(schema: Any, refs: set[str]) -> bool:

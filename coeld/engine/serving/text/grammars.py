@@ -35,27 +35,32 @@ TEXT: Final = "/(?s:.*)/"
 CALL_ID: Final = "[a-zA-Z0-9]{9}"
 SPACED: Final = JSON_OPTIONS | {"item_separator": ", ", "key_separator": ": "}
 """Most models were trained to write JSON like this; gpt-oss omits the spaces."""
-INDENTED: Final = JSON_OPTIONS | {
-    "whitespace_pattern": r"[ \t\n]{1,24}",
+ANY_OBJECT: Final = {"type": "object"}
+PADDED: Final = JSON_OPTIONS | {
+    "whitespace_pattern": r"[ \t]{1,24}",
     "item_separator": ",",
     "key_separator": ":",
 }
-"""This is for any object. A model that wants a line break after `{` would otherwise write `{}`."""
+"""This is for any object. A model that wants a line break after `{` takes a space instead, and
+without one it would write `{}`."""
+INDENTED: Final = PADDED | {"whitespace_pattern": r"[ \t\n]{1,24}"}
+"""A coordinator on 0.5.0 may have begun an object like this."""
 
 
-def grammar_of(expected: Expected, marks: Mapping[str, int]) -> str:
-    """`marks` has the token ids of the markers that text in a grammar does not match."""
+def grammar_of(expected: Expected, marks: Mapping[str, int], indented: bool = False) -> str:
+    """`marks` has the token ids of the markers that text in a grammar does not match. `indented`
+    allows line breaks in JSON without a schema."""
     grammars = [{"name": "answer", "lark_grammar": _Rules(expected, marks).source()}]
-    if expected.form:
-        grammars.append(
-            _form(expected.form, JSON_OPTIONS if expected.dialect is HARMONY else SPACED)
-        )
+    if form := expected.form:
+        options = JSON_OPTIONS if expected.dialect is HARMONY else SPACED
+        if form.value == ANY_OBJECT:
+            options = INDENTED if indented else PADDED
+        grammars.append(_form(form, options))
     return json.dumps({"grammars": grammars})
 
 
 def _form(form: OutputFormat, options: Mapping[str, Any]) -> dict[str, Any]:
     if form.kind == "json_schema":
-        options = INDENTED if form.value == {"type": "object"} else options
         return {"name": "form", "json_schema": form.value | {"x-guidance": options}}
     return {"name": "form", "lark_grammar": form.value}
 

@@ -13,12 +13,15 @@ import numpy as np
 from numpy.typing import NDArray
 from tokenizers import Tokenizer
 
+from coeld.engine.serving.text.background import stop_if_cancelled
 from coeld.engine.serving.text.closing import Closer
 from coeld.engine.serving.text.dead_ends import dead_end
 from coeld.engine.serving.text.dialects import MARKS
-from coeld.engine.serving.text.schemas import cause_of
+from coeld.engine.serving.text.validation import cause_of
 from coeld.errors import BadRequest
 from coeld.host.heap import give_memory_back
+from coeld.sizing.grammar_size import IS_LARK
+from coeld.sizing.graphs import post_order
 from coeld.wire.requests import OutputFormat
 
 WORD: Final = 32
@@ -54,19 +57,34 @@ only masked, as in llama.cpp."""
 def in_lark(form: OutputFormat) -> OutputFormat:
     """Convert a regex or a grammar of llama.cpp to Lark. Raises BadRequest."""
     from llguidance import regex_to_lark
-    from llguidance.gbnf_to_lark import any_to_lark
 
     try:
-        text = (
-            f"start: /{regex_to_lark(form.value)}/"
-            if form.kind == "regex"
-            else any_to_lark(form.value)
-        )
+        if form.kind == "regex":
+            text = f"start: /{regex_to_lark(form.value)}/"
+        else:
+            text = form.value if IS_LARK.search(form.value) else _from_gbnf(form.value)
     except Exception as exc:  # the converter raises nothing narrower
         raise BadRequest(f"{form.kind}: cannot be read: {exc}.", form.kind) from exc
     if form.kind == "grammar" and REPETITION.search(text):
         text += NO_FORCING
     return OutputFormat(kind="grammar", value=text)
+
+
+def _from_gbnf(text: str) -> str:
+    """The converter passes over all rules until it finds no new terminal. If each rule comes after
+    those that it uses, one pass finds them all."""
+    from llguidance.gbnf_to_lark import GrammarParser, RuleNode, RuleRefNode, resolve
+
+    parsed = GrammarParser().parse(text)
+
+    def children(node: Any) -> list[Any]:
+        if isinstance(node, RuleRefNode):
+            return [parsed[node.name]] if node.name in parsed else []
+        return list(node.children())
+
+    nodes = post_order(parsed.values(), children, id)
+    resolve({node.name: node for node in nodes if isinstance(node, RuleNode)})
+    return "\n".join(["%llguidance {}", *map(str, parsed.values()), ""])
 
 
 def force(logits: NDArray[np.float32], token: int) -> None:
@@ -114,6 +132,7 @@ class Mask:
         self._loops = 0
         self._closing: list[int] = []
         """These tokens come next, whatever the model wants."""
+        stop_if_cancelled()
         limits = LLParserLimits(**LIMITS)
         self._matcher = LLMatcher(masking.table, grammar, log_level=0, limits=limits)
         self._check()

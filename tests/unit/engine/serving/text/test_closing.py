@@ -170,8 +170,8 @@ def test_mending_delivers_a_required_call_whenever_the_plain_grammar_does(
     assert delivered >= count / 2
 
 
-@pytest.mark.parametrize("loop", [" ", "\n", "1,\n  "])
-def test_an_indented_object_that_loops_is_closed(family, loop: str) -> None:
-    heard = insisting(family("granite"), formed({}), '{\n  "a": [\n' + loop * 2000, "}")
+@pytest.mark.parametrize("loop", [" ", "\t", "1,  "])
+def test_an_object_with_spaces_that_loops_is_closed(family, loop: str) -> None:
+    heard = insisting(family("granite"), formed({}), '{ "a": [ ' + loop * 2000, "}")
     assert (heard.reason, [*json.loads(heard.text)]) == ("stop", ["a"])
     assert not re.search(r"\s{25}", heard.text)
