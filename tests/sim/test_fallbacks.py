@@ -1,16 +1,20 @@
 """A board is always on, a desktop is not, and clients ask for an alias with a fallback."""
 
+from dataclasses import replace
+
 import pytest
 
-from coeld.swarm.events import UnloadRequested
-from coeld.swarm.sim.device import SimStalls
-from coeld.swarm.update.fallbacks import LOSSES_MAX, STEADY_S
+from coeld.swarm.deployment.triggers import GRACE_S
+from coeld.swarm.events import ResourcesSampled, UnloadRequested
+from coeld.swarm.update.fallbacks import OUTAGE_S
+from coeld.swarm.update.target_faults import LOSSES_MAX, STEADY_S
 from lab.sizes import sized
 from tests.harness.simulated_demand import DemandWorld, model
 
 LARGE, SMALL = model("large", 50), model("small", 10)
 """2 GB and 400 MB."""
 BOTH_FIT, ONE_FITS = [600, 3000], [500, 1700]
+"""With ONE_FITS, the large model needs both devices."""
 
 
 def house(seed: int = 0, budgets_mb: list[int] = BOTH_FIT, **options: float) -> DemandWorld:
@@ -26,17 +30,19 @@ def answering(world: DemandWorld) -> str:
 
 
 def away(world: DemandWorld, how: str, for_s: float) -> None:
-    """Take the desktop away, and bring it back. The board then has only the small model open."""
+    """Take the desktop away, ask the board, and bring the desktop back. The board then has only the
+    small model open."""
     board, desktop = world.all
     if how == "off":
         world.crash(desktop, noticed=False)
+    elif how == "asleep":
+        world.suspend(desktop, for_s)
     else:
         world.split([[board], [desktop]])
-    if how == "asleep":
-        desktop.stalls = SimStalls(begins=world.now, ends=world.now + for_s)
-    world.run(for_s - 0.01)
+    world.run(10)
+    world.ask("house")
+    world.run(for_s - 10.01)
     assert [held.demand for held in world.held[board.id].values()] == [SMALL]
-    desktop.stalls = None
     world.split([])
     if how == "off":
         world.start(desktop)
@@ -63,16 +69,45 @@ def test_the_fallback_answers_at_once_until_the_large_model_is_loaded(seed: int)
     assert (names[0], names[-1], answering(world)) == ("small", "large", "large")
 
 
-def test_without_room_for_both_the_models_take_turns_unasked() -> None:
-    world = house(budgets_mb=ONE_FITS)
-    assert world.open_models() == {"large"}
+def test_a_fallback_in_use_closes_the_large_model_only_after_the_grace_period() -> None:
+    world = house()
     world.crash(world.all[1])
-    world.run(20)
+    world.run(5)
+    world.client("house", 0)
+    world.run(GRACE_S - 6)
+    assert (world.open_models(), OUTAGE_S) == ({"large", "small"}, GRACE_S)
+    world.run(6)
+    assert world.open_models() == {"small"}
+
+
+def test_without_room_for_both_only_a_request_closes_the_large_model() -> None:
+    world = house(budgets_mb=ONE_FITS)
+    world.crash(world.all[1])
+    world.run(100)
+    assert (world.open_models(), answering(world)) == ({"large"}, "small")
     request = world.ask("house")
-    assert (request.name, request.began) == ("small", request.came)
+    world.run(10)
+    assert (request.name, request.done, world.open_models()) == ("small", True, {"small"})
     world.start(world.all[1])
     world.run(40)
     assert world.open_models() == {"large"}
+
+
+def test_a_request_for_the_absent_model_is_refused_and_leaves_the_fallback_alone() -> None:
+    world = house()
+    world.crash(world.all[1])
+    world.run(10)
+    assert world.ask("large").missing_bytes
+    world.run(5)
+    assert world.open_models() == {"large", "small"}
+
+
+def test_a_pause_of_the_desktop_frees_its_memory() -> None:
+    world = house()
+    desktop = world.all[1]
+    world.feed(desktop, ResourcesSampled(replace(desktop.spec.resources(), sparing=True)))
+    world.run(OUTAGE_S + 5)
+    assert world.open_models() == {"small"}
 
 
 def test_an_answer_that_has_lost_the_desktop_does_not_displace_the_fallback() -> None:
@@ -85,21 +120,34 @@ def test_an_answer_that_has_lost_the_desktop_does_not_displace_the_fallback() ->
     assert world.open_models() == {"large", "small"}
 
 
-@pytest.mark.parametrize("how", ["off", "asleep", "cut off"])
-def test_a_laptop_that_comes_and_goes_causes_no_endless_loading(how: str) -> None:
-    world = house()
+@pytest.mark.parametrize(
+    ("how", "budgets_mb"), [("off", BOTH_FIT), ("asleep", ONE_FITS), ("cut off", ONE_FITS)]
+)
+def test_a_laptop_that_comes_and_goes_causes_no_endless_loading(how: str, budgets_mb) -> None:
+    world = house(budgets_mb=budgets_mb)
 
     def come_and_go(times: int) -> list[int]:
         for _ in range(times):
-            away(world, how, 60)
-            world.run(60)
+            away(world, how, 50)
+            world.run(40)
         counted = world.all[:1] if how == "off" else world.all  # a restart empties the memory
         return [world.openings["large"], *(device.lots_loaded for device in counted)]
 
-    assert come_and_go(LOSSES_MAX + 1) == come_and_go(6)
+    come_and_go(LOSSES_MAX - 1)
+    assert answering(world) == "large"
+    assert come_and_go(2) == come_and_go(sized(2, 6))
     assert answering(world) == "small"
     world.run(STEADY_S)
     assert answering(world) == "large"
+
+
+@pytest.mark.parametrize("how", ["asleep", "cut off"])
+def test_a_desktop_that_has_kept_the_large_model_answers_with_it_when_it_returns(how: str) -> None:
+    world = house()
+    for _ in range(LOSSES_MAX + 1):
+        away(world, how, 50)
+        world.run(15)
+        assert answering(world) == "large"
 
 
 def test_a_week_of_nightly_sleep_leaves_no_mark() -> None:
@@ -115,14 +163,17 @@ def test_a_week_of_nightly_sleep_leaves_no_mark() -> None:
     assert [node.perception.me.relapses.count for node in world.nodes()] == [0, 0]
 
 
-def test_the_idle_time_counts_from_the_last_request_for_the_alias() -> None:
-    world = house(idle_s=60)
+@pytest.mark.parametrize(
+    ("budgets_mb", "opened"), [(BOTH_FIT, {"large", "small"}), (ONE_FITS, {"large"})]
+)
+def test_the_idle_time_counts_from_the_last_request_for_the_alias(budgets_mb, opened) -> None:
+    world = house(budgets_mb=budgets_mb, idle_s=60)
     for _ in range(3):
         world.ask("house")
         world.run(30)
     world.crash(world.all[1])
     world.run(20)
-    assert world.open_models() == {"small"}
+    assert world.open_models() == opened
     world.run(20)
     assert world.open_models() == set()
 

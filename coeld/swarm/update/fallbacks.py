@@ -5,25 +5,26 @@ follows from the records, so all members rank alike.
 
 An alias is *active* on a device that has it as its default or has had a request for it, until it is
 unloaded. That device wants its best target open, and also the one that the small devices could
-serve alone. It gossips a target that it keeps losing as *postponed*, which makes it unusable.
+serve alone. It gossips a target that the swarm keeps losing as *postponed*, which makes it
+unusable. So do weights that cannot be loaded (coeld.swarm.update.target_faults).
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Final, Protocol
 
 from coeld.ids import NodeId
 from coeld.swarm.events import StoreListed
 from coeld.swarm.update.selection import Models, small_devices
-from coeld.wire.demand import Priority
+from coeld.swarm.update.target_faults import STEADY_S, LoadFailure, LossCount, load_failure
+from coeld.wire.demand import Installed, Priority
 from coeld.wire.health import FAULTS
 from coeld.wire.records import DeviceRecord
 
 NEVER: Final = float("inf")
-LOSSES_MAX: Final = 3
-STEADY_S: Final = 300.0
-"""A target that is lost LOSSES_MAX times is postponed. The count ends after this time without a
-loss or a return."""
+OUTAGE_S: Final = 30.0
+"""A member that has left is expected back for this long. Placement waits as long before it moves
+weights (`GRACE_S` in coeld.swarm.deployment.triggers)."""
 
 
 class SpeedEstimate(Protocol):
@@ -39,38 +40,36 @@ class SpeedEstimate(Protocol):
 Predictor = Callable[[Models, Sequence[DeviceRecord]], Mapping[str, SpeedEstimate]]
 
 
-@dataclass(slots=True)
-class _History:
-    is_usable: bool = False
-    losses: int = 0
-    steady_at: float = -NEVER
-
-    def add(self, is_usable: bool, now: float) -> None:
-        if now >= self.steady_at:
-            self.losses = 0
-        if is_usable != self.is_usable:
-            self.is_usable, self.steady_at = is_usable, now + STEADY_S
-            self.losses += not is_usable
-
-
 class Fallbacks:
     """All attributes and results are those of the last `step`."""
 
     def __init__(self, new_predictor: Callable[[], Predictor]) -> None:
         self._predict, self._predict_on_small = new_predictor(), new_predictor()
+        self._predict_on_some = new_predictor()
         self.aliases: Mapping[str, tuple[str, ...]] = {}
         """This maps each alias to its targets in the owner's order."""
         self.default_alias = ""
         """Requests without a model go to this alias, if to any."""
+        self.lost: set[str] = set()
+        """These targets need devices that cannot load their weights."""
         self.due = NEVER
         self._active: dict[str, bool] = {}
         self._best: dict[str, str] = {}
         self._speeds: Mapping[str, SpeedEstimate] = {}
         self._speeds_on_small: Mapping[str, SpeedEstimate] = {}
-        self._histories: dict[str, _History] = {}
+        self._others: Sequence[DeviceRecord] = ()
+        self._departures: dict[NodeId, tuple[DeviceRecord, float]] = {}
+        """Holds the last record of each member that has left, and until when it is expected."""
+        self._failures: dict[str, LoadFailure] = {}
+        self._losses: dict[str, LossCount] = {}
         self._postponed_until: dict[tuple[NodeId, str], float] = {}
-        """Holds what other devices have postponed. It outlasts their presence, because the device
-        that comes and goes may be this one."""
+        """Holds what only other devices have postponed. It outlasts their presence, because the
+        device that comes and goes may be this one."""
+
+    @property
+    def departed(self) -> list[DeviceRecord]:
+        """Return the last records of the members that have left within OUTAGE_S."""
+        return [record for record, _ in self._departures.values()]
 
     def step(
         self,
@@ -85,31 +84,38 @@ class Fallbacks:
         self.default_alias = _default_alias(self.aliases, store)
         self._active = {name: on for name, on in self._active.items() if name in self.aliases}
         targets = {n: models[n] for each in self.aliases.values() for n in each if n in models}
-        able = _running(records) if targets else records[:1]
+        able = running(records) if targets else records[:1]
         self._speeds = self._predict(targets, able)
         self._speeds_on_small = self._predict_on_small(targets, small_devices(able) or able)
-        self._follow_losses(records[1:], now)
+        self._follow_departures(records[1:] if targets else (), now)
+        self._follow_failures(targets, able, now)
+        self._follow_losses(targets, records, now)
+        self._follow_postponements(records[1:], now)
+        self.due = min(self._timers(), default=NEVER)
         before, self._best = self._best, {name: self.ranked(name)[0] for name in self._actives()}
         return [(old, new) for n, old in before.items() if (new := self._best.get(n, old)) != old]
 
     def set_active(self, alias: str, is_active: bool) -> None:
         self._active[alias] = is_active
 
-    def unload(self, model: str) -> None:
-        """Deactivate the aliases whose best target this is."""
-        self._active |= {alias: False for alias, best in self._best.items() if best == model}
+    def unload(self, model: str, is_kept: bool) -> None:
+        """Deactivate the aliases that keep a model open: as their best target, or with `is_kept`
+        through an outage."""
+        for alias, best in self._best.items():
+            if model == best or (is_kept and model in self.aliases[alias]):
+                self._active[alias] = False
 
     def is_active(self, alias: str) -> bool:
         return self._active.get(alias, alias == self.default_alias)
 
     def is_usable(self, target: str) -> bool:
-        return _is_usable(self._speeds, target) and not self.is_postponed(target)
+        return self._can_serve(target) and not self.is_postponed(target)
 
     def ranked(self, alias: str) -> list[str]:
         """Return all targets, the best first."""
 
         def order(target: str) -> float:
-            speed = self._speeds.get(target)
+            speed = None if target in self.lost else self._speeds.get(target)
             return -NEVER if self.is_usable(target) else -speed.tokens_per_s if speed else NEVER
 
         return sorted(self.aliases[alias], key=order)
@@ -118,6 +124,8 @@ class Fallbacks:
         """Return the reason as a sentence about the target, or "" if it is usable."""
         if (speed := self._speeds.get(target)) is None:
             return f"{target} is on no running device"
+        if target in self.lost:
+            return f"the running devices cannot load some weights of {target}"
         if speed.is_usable:
             waits = f"{target} waits until its devices have stayed for {STEADY_S / 60:.0f} minutes"
             return waits if self.is_postponed(target) else ""
@@ -135,16 +143,28 @@ class Fallbacks:
                 found.setdefault(spare, Priority.FALLBACK)
         return found
 
+    def worth_keeping(self, opened: Container[str]) -> set[str]:
+        """Return the first open target of each active alias, and during an outage all open ones."""
+        found: set[str] = set()
+        for alias in self._actives():
+            if names := [name for name in self.aliases[alias] if name in opened]:
+                is_outage = self._departures or not self.is_usable(names[0])
+                found.update(names if is_outage else names[:1])
+        return found
+
+    def is_outranked(self, model: str) -> bool:
+        """Return whether it is a target of an active alias, but not its best."""
+        return any(model in self.ranked(alias)[1:] for alias in self._actives())
+
     def is_passed_over(self, model: str) -> bool:
         """Return whether it is an unusable target, and another answers in its place."""
-        has_other = any(model in self.ranked(alias)[1:] for alias in self._actives())
-        return has_other and not self.is_usable(model)
+        return self.is_outranked(model) and not self.is_usable(model)
 
     def is_postponed(self, target: str) -> bool:
         return target in (*self.postponed_here(), *(name for _, name in self._postponed_until))
 
     def postponed_here(self) -> list[str]:
-        return [name for name, each in self._histories.items() if each.losses >= LOSSES_MAX]
+        return [name for name, losses in self._losses.items() if losses.postpones]
 
     def among(self, models: Iterable[str]) -> set[str]:
         """Return those of these models that are a fallback for another of them."""
@@ -155,34 +175,80 @@ class Fallbacks:
     def _actives(self) -> list[str]:
         return [*filter(self.is_active, self.aliases)]
 
-    def _follow_losses(self, others: Sequence[DeviceRecord], now: float) -> None:
-        replaceable = sorted({name for each in self._actives() for name in self.aliases[each][:-1]})
-        self._histories = {name: self._histories.get(name, _History()) for name in replaceable}
-        for name, history in self._histories.items():
-            history.add(_is_usable(self._speeds, name), now)
+    def _can_serve(self, target: str) -> bool:
+        return _is_usable(self._speeds, target) and target not in self.lost
+
+    def _suffice(self, target: Installed, records: Sequence[DeviceRecord]) -> bool:
+        """Return whether a target would be usable on these devices alone."""
+        speeds = self._predict_on_some({target.name: target}, records) if records else {}
+        return _is_usable(speeds, target.name)
+
+    def _follow_departures(self, others: Sequence[DeviceRecord], now: float) -> None:
         present = {record.origin for record in others}
+        known = self._departures | {r.origin: (r, now + OUTAGE_S) for r in self._others}
+        self._departures = {
+            node: (record, until)
+            for node, (record, until) in known.items()
+            if node not in present and now < until
+        }
+        self._others = others
+
+    def _follow_failures(self, targets: Models, able: Sequence[DeviceRecord], now: float) -> None:
+        self._failures = {
+            name: failure
+            for name, target in targets.items()
+            if (failure := load_failure(self._failures.get(name), target, able, now))
+        }
+        self.lost = {
+            name
+            for name, failure in self._failures.items()
+            if not self._suffice(
+                targets[name], [r for r in able if r.origin not in failure.devices]
+            )
+        }
+
+    def _follow_losses(self, targets: Models, records: Sequence[DeviceRecord], now: float) -> None:
+        replaceable = sorted({name for each in self._actives() for name in self.aliases[each][:-1]})
+        self._losses = {name: self._losses.get(name, LossCount()) for name in replaceable}
+        for name, losses in self._losses.items():
+            if self._can_serve(name):
+                suffice = partial(self._suffice, targets[name])
+                losses.note_usable(targets[name], records[1:], suffice, now)
+            else:
+                losses.note_unusable(name in records[0].in_use, self.departed, now)
+
+    def _follow_postponements(self, others: Sequence[DeviceRecord], now: float) -> None:
+        present, own = {record.origin for record in others}, self.postponed_here()
         self._postponed_until = {
             (node, name): min(until, now + STEADY_S)
             for (node, name), until in self._postponed_until.items()
-            if node not in present and now < until
+            if node not in present and now < until and name not in own
         } | {
             (record.origin, want.name): NEVER
             for record in others
             for want in record.wants
             if want.priority is Priority.POSTPONED
         }
-        ends = (self._histories[name].steady_at for name in self.postponed_here())
-        self.due = min([*ends, *self._postponed_until.values()], default=NEVER)
+
+    def _timers(self) -> list[float]:
+        return [
+            *(until for _, until in self._departures.values()),
+            *(failure.retry_at for failure in self._failures.values()),
+            *(losses.ends_at for losses in self._losses.values() if losses.postpones),
+            *self._postponed_until.values(),
+        ]
 
 
 def _default_alias(aliases: Mapping[str, tuple[str, ...]], store: StoreListed) -> str:
-    """A default that the owner has not chosen gives way to an alias that has a fallback for it."""
+    """A default that the owner has not chosen gives way to an alias that has it as a target. A new
+    device often installs the fallback first, because that is the smallest."""
     if store.configured:
         return store.default if store.default in aliases else ""
-    return next((name for name, targets in aliases.items() if store.default in targets[:-1]), "")
+    found = [name for name, targets in aliases.items() if store.default in targets]
+    return min(found, key=lambda name: aliases[name][-1] == store.default, default="")
 
 
-def _running(records: Sequence[DeviceRecord]) -> Sequence[DeviceRecord]:
+def running(records: Sequence[DeviceRecord]) -> Sequence[DeviceRecord]:
     """Leave out devices that are paused, stopping or without a working engine, unless all are."""
     faulty = {node for r in records for node, condition in r.findings if condition in FAULTS}
     sound = (r for r in records if r.origin not in faulty and not r.relapses.unplaced)

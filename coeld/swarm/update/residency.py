@@ -5,6 +5,7 @@ selection: wanted models by priority, as many as fit in the swarm's memory. Each
 and gives each a share of its budget; within that share the model's auction places its lots.
 
 A model that is no longer selected begins no requests, and is closed once no device has any left.
+The targets of an alias may stay open for longer (coeld.swarm.update.retention).
 Requests for a model that is not open take a ticket, and models are opened in that order. If others
 are already waiting when a model has loaded, it keeps its place for a turn of several times its load
 time, so that competing clients spend most of the time on answers and not on switching.
@@ -36,14 +37,8 @@ from coeld.swarm.events import (
 from coeld.swarm.update.conflicts import served_models
 from coeld.swarm.update.deletions import is_deleted
 from coeld.swarm.update.fallbacks import Fallbacks
-from coeld.swarm.update.selection import (
-    Models,
-    fit_together,
-    missing_bytes,
-    select,
-    shares,
-    want_order,
-)
+from coeld.swarm.update.retention import Retention
+from coeld.swarm.update.selection import Models, fit_together, missing_bytes, select, want_order
 from coeld.swarm.update.unloading import UnloadOrders
 from coeld.wire.copying import updated
 from coeld.wire.demand import (
@@ -116,6 +111,7 @@ class Residency:
         self.residents: dict[str, Resident] = {}
         self.uses: dict[str, Use] = {}
         self.fallbacks = fallbacks
+        self._retention = Retention(fallbacks)
         self._unloaded = ""
         self._advertised_wants: tuple[Want, ...] = ()
         self.due = NEVER
@@ -173,7 +169,7 @@ class Residency:
 
     def _unload(self, name: str, unloaded: bool) -> None:
         if unloaded:
-            self.fallbacks.unload(name)
+            self.fallbacks.unload(name, is_kept=name in self._retention.kept)
         if self.store and name == self.store.default:
             self._unloaded = name if unloaded else ""
 
@@ -200,10 +196,10 @@ class Residency:
         theirs = [want for record in others for want in record.wants]
         budgets = [record.memory_budget_bytes for record in records]
         effects = self._refuse(records)
-        self._select(theirs, budgets, ready, now)
+        self._select(theirs, records, ready, now)
         effects += self._begin(theirs, switching, now)
         if self._queue(theirs, now):
-            self._select(theirs, budgets, ready, now)
+            self._select(theirs, records, ready, now)
             effects += self._begin(theirs, switching, now)
             self._queue(theirs, now)
         in_use = {name for record in others for name in record.in_use}
@@ -214,9 +210,9 @@ class Residency:
 
     def target(self, alias: str, without: Container[str] = ()) -> str:
         """Return the model that answers for an alias with fallbacks now, or "" if none is left.
-        While the best one loads, that is a usable one which is loaded and stays open."""
+        Until the best one has loaded, that is a usable one which is loaded and stays open."""
         ranked = [name for name in self.fallbacks.ranked(alias) if name not in without]
-        if ranked and self.is_loading(ranked[0]):
+        if ranked and ranked[0] in self._selected:
             loaded = (n for n in ranked if n in self.residents and self.residents[n].loaded)
             return next(filter(self.fallbacks.is_usable, loaded), ranked[0])
         return next(iter(ranked), "")
@@ -237,10 +233,9 @@ class Residency:
         """Divide this device's budget by slot. The result is empty if one model has it all."""
         if len(self.residents) < 2:
             return {}
-        residents = self.residents.values()
-        fallbacks = self.fallbacks.among(self.residents)
-        sizes = shares([resident.model for resident in residents], records, fallbacks)
-        return {resident.slot: size for resident, size in zip(residents, sizes, strict=True)}
+        opened = {name: resident.model for name, resident in self.residents.items()}
+        sizes = self._retention.shares(opened, records)
+        return {self.residents[name].slot: size for name, size in sizes.items()}
 
     # Installed models
 
@@ -276,7 +271,8 @@ class Residency:
         """Refuse requests for a model that is gone, or that would not fit even alone."""
         effects: list[Effect] = []
         for name, use in self.uses.items():
-            if not use.waiting or (name in self.models and name in self.residents):
+            is_open = name in self.residents and name not in self._retention.kept
+            if not use.waiting or (name in self.models and is_open):
                 continue
             missing = missing_bytes(self.models[name], records) if name in self.models else 0
             if missing or name not in self.models:
@@ -294,7 +290,7 @@ class Residency:
             resident = self.residents.get(name)
             if resident is None or not resident.loaded or resident.slot in switching:
                 continue
-            if not use.waiting or self._turn_is_over(name, now):
+            if not use.waiting or self._turn_is_over(name, now) or name in self._retention.cramped:
                 continue
             effects += [BeginRequest(request, resident.slot) for request in use.waiting]
             use.running.update(use.waiting)
@@ -370,7 +366,7 @@ class Residency:
         is_passed_over = self.fallbacks.is_passed_over(name)
         if is_passed_over and use.keep_alive_s == 0:
             return None  # it stays open for its answers, but does not displace its fallback
-        if use.running:
+        if use.running and not (use.keep_alive_s == 0 and self.fallbacks.is_outranked(name)):
             return Priority.BUSY if contested else Priority.WARM
         if name in self.residents and now < use.warm_until:
             return Priority.WARM
@@ -379,14 +375,20 @@ class Residency:
         return Priority.IDLE if name in self.residents and use.keep_alive_s is None else None
 
     def _select(
-        self, theirs: Sequence[Want], budgets: Collection[int], ready: Collection[int], now: float
+        self,
+        theirs: Sequence[Want],
+        records: Sequence[DeviceRecord],
+        ready: Collection[int],
+        now: float,
     ) -> None:
-        wants = (
+        wants = [
             want
             for want in (*theirs, *self._wants(theirs, now))
             if want.priority >= Priority.WARM or not self.fallbacks.is_postponed(want.name)
-        )
-        self._selected = select(wants, self.models, budgets)
+        ]
+        self._selected = select(wants, self.models, [r.memory_budget_bytes for r in records])
+        opened = {name: self.models[name] for name in self.residents if name in self.models}
+        self._retention.step(opened, self._selected, wants, records, now)
         for name, resident in self.residents.items():
             resident.model = self.models.get(name, resident.model)
             resident.loaded = name in self._selected and (resident.loaded or resident.slot in ready)
@@ -397,7 +399,7 @@ class Residency:
 
     def _in_use(self) -> list[str]:
         running = {name for name, use in self.uses.items() if use.running}
-        return sorted(name for name in self.residents if name in self._selected or name in running)
+        return sorted(self.residents.keys() & {*self._selected, *running, *self._retention.kept})
 
     def _close(self, used_elsewhere: Collection[str]) -> list[Effect]:
         effects: list[Effect] = []
@@ -422,10 +424,12 @@ class Residency:
         wants = self._wants(theirs, now)
         wanted = (want.name for want in wants if want.name in self.uses)
         running = (name for name, use in self.uses.items() if use.running)
-        self.uses = {name: self.uses[name] for name in (*wanted, *running)}
+        kept = sorted(self._retention.kept & self.uses.keys())  # for their idle time
+        self.uses = {name: self.uses[name] for name in (*wanted, *running, *kept)}
         timers = [use.warm_until for use in self.uses.values()]
         timers += [self._turn_ends(name) for name, use in self.uses.items() if use.queued]
-        timers += [*self._idle_at().values(), self._orders.due, self.fallbacks.due]
+        timers += self._idle_at().values()
+        timers += self._orders.due, self.fallbacks.due, self._retention.due
         self.due = min((at for at in timers if at > now), default=NEVER)
         self._advertised_wants = tuple(wants)
 
