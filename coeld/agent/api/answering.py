@@ -130,7 +130,8 @@ class Answering:
         if choice is None:
             exchange.asks = for_model(asked, model, self._models, context)
         self.names.add(asked.model, model)
-        exchange.begin(secrets.token_hex(12), time.time(), model.name)
+        shown = choice.label if choice and asked.asks else model.name  # until the first token
+        exchange.begin(secrets.token_hex(12), time.time(), shown)
         self.counters["requests"] += 1
         if not asked.asks:
             if choice:
@@ -139,7 +140,8 @@ class Answering:
             self.counters["completed"] += 1
             return JSONResponse(exchange.whole())
         if choice:
-            events = choice.generate(partial(self._start, exchange, context, choice), keep_alive_s)
+            start = partial(self._start, exchange, context, choice)
+            events = choice.generate(start, keep_alive_s, exchange.change_model)
         else:
             events = self._queue.generate(model.name, exchange.asks, keep_alive_s)
         events = _limited(events, AnswerSize(exchange), context.reserve_answer)
@@ -168,7 +170,6 @@ class Answering:
                 raise BadRequest("context has another model's tokens. Use /api/chat.", "context")
             asks = tuple(replace(ask, context=None) for ask in asks)
         exchange.asks = asks
-        exchange.change_model(model.name)
         return self._queue.generate(model.name, asks, exchange.keep_alive_s)
 
     async def _chunks(

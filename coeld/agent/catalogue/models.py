@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec import structs
 
+from coeld.agent.catalogue.absent import absent_members
 from coeld.agent.catalogue.target_choice import TargetChoice
 from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.engine_link.model_client import ModelClient
@@ -129,13 +130,20 @@ class Models:
         return self.library.listed.default or next(iter(self._residency.residents), "")
 
     def listing(self) -> list[Installed]:
-        """List the installed models, and then each again under its aliases."""
-        models = {model.name: model for model in self.installed()}
-        labels = {alias.name: alias.label or alias.name for alias in self._replica.table.aliases}
-        aliased = (
-            structs.replace(models[to], name=labels[name]) for name, to in self.aliases().items()
-        )
-        return [*models.values(), *aliased]
+        """List the installed models, and then each again under its aliases. A default alias comes
+        before all of them, because many clients select the first entry."""
+        models, aliases = {model.name: model for model in self.installed()}, self.aliases()
+        default = self._residency.fallbacks.default_alias or alias_name(self._configured)
+        aliased = {
+            name: structs.replace(models[to], name=self._label(name))
+            for name, to in aliases.items()
+        }
+        first = [aliased.pop(default)] if default in aliased else []
+        return [*first, *models.values(), *aliased.values()]
+
+    def _label(self, name: str) -> str:
+        """Return an alias as its owner wrote it."""
+        return next((a.label for a in self._replica.table.aliases if a.name == name), "") or name
 
     def aliases(self) -> dict[str, str]:
         """Map each alias to the name of the model that answers for it now."""
@@ -155,7 +163,8 @@ class Models:
         alias = alias_name(wanted) if wanted else fallbacks.default_alias
         if alias not in fallbacks.aliases:
             return None
-        return TargetChoice(alias, self._residency, self._emit, self.fallbacks_used)
+        label, used = self._label(alias), self.fallbacks_used
+        return TargetChoice(alias, label, self._residency, self.context_tokens, self._emit, used)
 
     def defaults(self, wanted: str | None, model: Installed) -> Defaults:
         """Return the defaults for a request that has found `model` by the name `wanted`."""
@@ -272,6 +281,9 @@ class Models:
             f"The model {wanted[:200]!r} is not installed on any device. Installed: {names}. Name "
             "one of these, leave model out, or install it with `coeld model add`."
         )
+
+    def absent_members(self) -> str:
+        return absent_members(self._node.perception, self._replica.table)
 
     def _pending_installs(self) -> dict[str, str]:
         here = "is being installed on this device. Ask again when that is done."

@@ -9,7 +9,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from coeld.agent.support.tasks import run_until
-from coeld.errors import CoeldError, ContextTooLong, NoModel, Overloaded, RequestError
+from coeld.errors import (
+    BadRequest,
+    CoeldError,
+    ContextTooLong,
+    NoModel,
+    NotCovered,
+    Overloaded,
+    RequestError,
+)
 from coeld.swarm.events import AliasRequested, Event
 from coeld.swarm.update.residency import Residency
 from coeld.wire.demand import Installed
@@ -28,46 +36,57 @@ class TargetChoice:
     def __init__(
         self,
         alias: str,
+        label: str,
         residency: Residency,
+        context_tokens: Callable[[Installed], int],
         emit: Callable[[Event], None],
         fallbacks_used: Counter[str],
     ) -> None:
-        """`fallbacks_used` counts, by alias, the answers that its first target has not given."""
+        """`label` is the alias as its owner wrote it. `fallbacks_used` counts, by alias, the
+        answers that its first target has not given."""
+        self.alias, self.label = alias, label
+        self._residency, self._fallbacks = residency, residency.fallbacks
+        self._context_tokens, self._emit = context_tokens, emit
         self._fallbacks_used = fallbacks_used
-        self.alias, self._residency, self._emit = alias, residency, emit
-        self._fallbacks = residency.fallbacks
         self.targets = self._fallbacks.aliases[alias]
         self._failures: dict[str, CoeldError] = {}
+        self._refusals: dict[str, RequestError] = {}
+        """These targets were loaded, and have found the request invalid."""
 
     def activate(self, keep_alive_s: float | None) -> None:
         """Keep the alias's models open from now on, or with 0 no longer."""
         self._emit(AliasRequested(self.alias, keep_alive_s))
 
     async def generate(
-        self, start: Callable[[Installed], Answers], keep_alive_s: float | None
+        self,
+        start: Callable[[Installed], Answers],
+        keep_alive_s: float | None,
+        on_chosen: Callable[[str], None] = lambda _model: None,
     ) -> Answers:
-        """Yield the events of `start` for one model. Those that precede the first token may also
-        come from models that were tried before. Raises CoeldError."""
+        """Yield the events of `start` for one model, whose name `on_chosen` gets before the first
+        token. Earlier events may also come from models that were tried before. Raises
+        CoeldError."""
         name = self._next()  # first, or a closed model would count as loading, and be replaced
         self.activate(keep_alive_s)
         while name:
-            is_final = False
+            is_final, events = False, None
             try:
                 async with contextlib.aclosing(start(self._model(name))) as events:
-                    while not is_final and (
-                        step := await run_until(self._lost(name), _one(events))
-                    ):
-                        is_final = not isinstance(step[0], Admitted | PromptProgress | None)
-                        yield _signed(step[0], name)
-                    if is_final:
-                        self._fallbacks_used[self.alias] += name != self.targets[0]
-                        async for event in events:
-                            yield _signed(event, name)
-                        return
+                    while step := await run_until(self._lost(name), _one(events)):
+                        if is_final := not isinstance(step[0], Admitted | PromptProgress | None):
+                            self._fallbacks_used[self.alias] += name != self.targets[0]
+                            on_chosen(name)
+                            yield _signed(step[0], name)
+                            async for event in events:
+                                yield _signed(event, name)
+                            return
+                        yield step[0]
             except CoeldError as exc:
                 if is_final or not _depends_on_model(exc):
                     raise
                 self._failures[name] = exc
+                if events and isinstance(exc, RequestError):
+                    self._refusals[name] = exc
             name = self._next()
         raise self._refusal()
 
@@ -80,7 +99,23 @@ class TargetChoice:
         model = self._residency.models.get(name)
         if model is None or model.kind != "chat":
             raise NoModel("no running device has it. Wake one, or install it: `coeld model add`.")
+        if name not in self._residency.residents:
+            self._check_worth_opening(model)
         return model
+
+    def _check_worth_opening(self, model: Installed) -> None:
+        """Opening a model may unload the one that has just refused the request, with all that it
+        has cached. Raises CoeldError unless there is a reason to expect an answer."""
+        if self._failures and model.name in self._fallbacks.lost:
+            raise NotCovered(f"{self._fallbacks.why_unusable(model.name)}.")
+        for name, refusal in self._refusals.items():
+            if isinstance(refusal, ContextTooLong):
+                if (tokens := self._context_tokens(model)) <= _context_of(refusal):
+                    raise ContextTooLong(f"its context has only {tokens} tokens.", refusal.param)
+            elif self.targets.index(name) < self.targets.index(model.name) and not (
+                refusal.param == "suffix" and model.can_insert
+            ):
+                raise BadRequest(f"it is not loaded for a request that {name} has refused.")
 
     async def _lost(self, name: str) -> None:
         """Return when this model is unusable, and another would be chosen."""
@@ -91,10 +126,12 @@ class TargetChoice:
                 return
 
     def _refusal(self) -> CoeldError:
-        """Join the reasons. The request counts as invalid only if every target has found it so."""
-        error = min(self._failures.values(), key=lambda each: isinstance(each, RequestError))
+        """Join the reasons. An overflow decides the kind of error, because clients then shorten the
+        chat. Otherwise the request counts as invalid only if every target has found it so."""
+        errors = self._failures.values()
+        error = min(errors, key=lambda each: (-_context_of(each), isinstance(each, RequestError)))
         reasons = " ".join(f"{name}: {each}" for name, each in self._failures.items())
-        error.args = (f"No target of {self.alias} can take this request. {reasons}",)
+        error.args = (f"No target of {self.label} can take this request. {reasons}",)
         return error
 
 
@@ -116,6 +153,11 @@ async def _one(events: Answers) -> tuple[AnswerEvent | None]:
 
 def _signed(event: AnswerEvent | None, model: str) -> AnswerEvent | None:
     return replace(event, answered_by_model=model) if isinstance(event, Done) else event
+
+
+def _context_of(error: CoeldError) -> int:
+    """Return the length of the context that a request has exceeded, or 0 for other errors."""
+    return error.tokens[1] if isinstance(error, ContextTooLong) and error.tokens else 0
 
 
 def _depends_on_model(error: CoeldError) -> bool:

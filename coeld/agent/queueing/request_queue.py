@@ -35,6 +35,7 @@ from coeld.errors import (
     Starting,
     Updating,
 )
+from coeld.store.store import size_text
 from coeld.swarm.events import (
     Admission,
     BeginRequest,
@@ -248,6 +249,13 @@ class RequestQueue:
             client = self._models.client(name)
             if client and (lost := self._node.slots[client.index].lost_weights()):
                 raise NotCovered(f"{lost}.", exc.missing_bytes) from exc
+            if exc.missing_bytes and (absent := self._models.absent_members()):
+                raise NotCovered(
+                    f"The running devices cannot hold {name}: {size_text(exc.missing_bytes)} of "
+                    f"memory are missing without {absent}. Wake, switch on or reconnect what is "
+                    "offline.",
+                    exc.missing_bytes,
+                ) from exc
             raise
         finally:
             del self._waiters[waiter.number]
@@ -274,8 +282,8 @@ class RequestQueue:
         if not missing_bytes:
             return self._models.unknown(name)
         return NotCovered(
-            f"The devices of this swarm cannot hold {name}: {missing_bytes} bytes of memory are "
-            "missing. Choose a smaller model, add a device, or raise memory.budget_mb.",
+            f"The devices of this swarm cannot hold {name}: {size_text(missing_bytes)} of memory "
+            "are missing. Choose a smaller model, or add a device.",
             missing_bytes,
         )
 
