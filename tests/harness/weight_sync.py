@@ -17,7 +17,7 @@ from coeld.store.checksums import file_sha256
 from coeld.store.manifest import Manifest
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store, free_bytes
-from coeld.swarm.events import Event
+from coeld.swarm.events import Event, StoreChecked
 from coeld.swarm.update.disk import Wanted
 from coeld.wire.records import Release
 from lab.waiting import until_async
@@ -58,6 +58,8 @@ class Device:
         self.releases: list[tuple[Release, HttpPeer]] = []
         self.loaded: list[tuple[Lot, ...]] = []
         self.events: list[Event] = []
+        self.store_checks: list[Event] = []
+        """These events are not among `events`."""
         self.open: ModelDemand | None = None
         self.swarm = Wanted(frozenset(), (), {})
         self.weights = ModelSync(
@@ -69,8 +71,11 @@ class Device:
             lambda _name: self.releases,
             lambda: self.swarm,
             lambda lots, _form: self.loaded.append(tuple(lots)),
-            self.events.append,
+            self._note,
         )
+
+    def _note(self, event: Event) -> None:
+        (self.store_checks if isinstance(event, StoreChecked) else self.events).append(event)
 
     def missing_blobs(self) -> int:
         self.weights._count_missing()

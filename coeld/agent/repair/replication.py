@@ -49,6 +49,10 @@ class Replication:
         """Lists, by model, the files that were deleted as damaged and have not come back."""
         self._copied: set[Release] = set()
         """These fallbacks were found to be complete here."""
+        self._copying: dict[str, AnyManifest] = {}
+        """Caches the manifests of the other fallbacks."""
+        self.unstored: dict[str, int] = {}
+        """Maps each fallback that does not fit this device's disk to the bytes that are missing."""
         self._noting = asyncio.Lock()
         self._retry_at_s: dict[str, float] = {}
         """Has an entry for each model whose last step failed."""
@@ -89,6 +93,7 @@ class Replication:
         """Works until cancelled."""
         while True:
             await self._note_missing({})
+            self._forget_former_fallbacks()
             for name, served in self._node.residency.models.items():
                 if not self._library.has_scanned or "" in self._library.errors:  # disk unmounted
                     break
@@ -111,31 +116,54 @@ class Replication:
         elif own and name in self._missing and name not in self._node.residency.residents:
             await self._fetch(own, self._missing[name][1])
             log.info("the damaged files of %s were fetched again", name)
-        elif self._is_closed_fallback(served) and not (own and served.release in self._copied):
+        elif self._is_fallback(name) and not (own and served.release in self._copied):
             await self._copy_fallback(served)
 
-    def _is_closed_fallback(self, model: Installed) -> bool:
-        residency, name = self._node.residency, model.name
-        is_fallback = any(name in targets[1:] for targets in residency.fallbacks.aliases.values())
-        return is_fallback and not model.dimensions and name not in residency.residents
+    def _is_fallback(self, name: str) -> bool:
+        residency = self._node.residency
+        is_listed = any(name in targets[1:] for targets in residency.fallbacks.aliases.values())
+        return is_listed and name in residency.models and not residency.models[name].dimensions
+
+    def _forget_former_fallbacks(self) -> None:
+        for notes in self._copying, self.unstored, self._transfers.claims:
+            for name in [name for name in notes if not self._is_fallback(name)]:
+                del notes[name]
 
     async def _copy_fallback(self, served: Installed) -> None:
-        """Fetches all weights, and then installs the model. If it opens, its slot takes over."""
+        """Makes room for all weights, fetches them, and then installs the model. While it is open,
+        its slot fetches instead."""
+        name, store = served.name, self._library.store_view()
         if not (holders := self._transfers.holders(served)):
             return
-        store, manifest = self._library.store_view(), await self._manifest(served, holders)
+        manifest = self._copying.get(name)
+        if manifest is None or manifest.release != served.release:
+            manifest = self._copying[name] = await self._manifest(served, holders)
         refs = await asyncio.to_thread(lacking, store, files_of(store, manifest)[1])
-        if refs:
-            await self._require_room(sum(ref.bytes for ref in refs))
+        await self._make_room_for(name, sum(ref.bytes for ref in refs))
 
         def is_unwanted() -> bool:
-            return not (self._is_served(served) and self._is_closed_fallback(served))
+            is_open = name in self._node.residency.residents
+            return is_open or not (self._is_served(served) and self._is_fallback(name))
 
-        await fetch(store, refs, holders, self._transfers.incoming, is_unwanted)
+        if not is_unwanted():
+            await fetch(store, refs, holders, self._transfers.incoming, is_unwanted)
         if not is_unwanted():
             await asyncio.to_thread(adopt, store, manifest)
             await self._library.scan()
-            self._copied.add(served.release)
+        elif refs or not self._own(name):
+            return
+        self._transfers.claims[name] = 0
+        self._copied.add(served.release)
+        del self._copying[name]
+
+    async def _make_room_for(self, fallback: str, size_bytes: int) -> None:
+        """Raises ModelError."""
+        if size_bytes:
+            await self._require_room(0)
+        if missing_bytes := await self._transfers.claim(fallback, size_bytes):
+            self.unstored[fallback] = missing_bytes
+            raise self._disk_full(size_bytes)
+        self.unstored.pop(fallback, None)
 
     async def _wants_copy(self, served: Installed) -> bool:
         if own := self._own(served.name):  # the library first renames one that is in conflict
@@ -180,8 +208,11 @@ class Replication:
         if await asyncio.to_thread(is_read_only, self._library.root):
             raise ModelError("the store is read-only.")
         if size_bytes and size_bytes > await self._transfers.room_bytes():
-            size = size_text(size_bytes)
-            raise DiskFull(f"{size} do not fit within device.disk_mb and device.disk_free_mb.")
+            raise self._disk_full(size_bytes)
+
+    def _disk_full(self, size_bytes: int) -> DiskFull:
+        limits = self._transfers.disk_settings
+        return DiskFull(f"{size_text(size_bytes)} do not fit on the disk within {limits}.")
 
     async def _fetch(self, model: Installed, refs: Sequence[BlobRef]) -> None:
         files = self._files(model)

@@ -1,14 +1,14 @@
 """Keeps the store within `device.disk_mb`, by deleting copies of the open model's weights.
 
-A device that loses a lot keeps its blobs and serves them to others. Copies are deleted only if the
-store has a budget: to make room for lots that were won, and when the store exceeds it.
-coeld.swarm.update.disk decides which may go.
+A device that loses a lot keeps its blobs and serves them to others. Such spare copies are deleted
+for the files of an alias's fallback. If the store has a budget, they are also deleted for lots that
+were won, and when the store exceeds it. coeld.swarm.update.disk decides which may go.
 """
 
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from random import Random
 from typing import Final
 
@@ -27,6 +27,7 @@ LOCK_WAIT_S: Final = 5.0
 """A download that needs room waits this long for a locked store. Saving a large manifest takes a
 second or two; an import takes too long to wait for."""
 LOCK_POLL_S: Final = 0.25
+NO_CLAIMS: Final[Mapping[str, int]] = {}
 
 log = logging.getLogger(__name__)
 
@@ -40,8 +41,11 @@ class DiskBudget:
         index: BlobIndex,
         limit_bytes: int,
         wanted: Callable[[], Wanted],
+        claims: Mapping[str, int] = NO_CLAIMS,
     ) -> None:
-        """The store may take `limit_bytes`, or any amount if that is 0."""
+        """The store may take `limit_bytes`, or any amount if that is 0. `claims` holds, at any
+        time, the bytes that each fallback has yet to fetch."""
+        self._claims = claims
         self._store = store
         self._index = index
         self.limit_bytes = limit_bytes
@@ -51,14 +55,27 @@ class DiskBudget:
         self.deleting: frozenset[str] = frozenset()
         """These blobs, by sha256, are being deleted and must not be loaded."""
 
+    @property
+    def _is_for_fallback(self) -> bool:
+        manifest = self._index.manifest
+        return manifest is not None and manifest.name in self._claims
+
     async def room_bytes(self, optional: bool = False) -> int:
-        """Return the space that is available without deleting anything. Optional copies leave the
-        reserve free twice, so that the weights which this device needs later still fit."""
+        """Return the space that is available without deleting anything. Optional copies leave room
+        for the fallbacks, and the reserve free twice, so that the weights which this device needs
+        later still fit. No file of a fallback is optional."""
+        optional = optional and not self._is_for_fallback
         kept_bytes = self._store.reserve_bytes * (2 if optional else 1) + MARGIN_BYTES
-        free = await asyncio.to_thread(free_bytes, self._store.root) - kept_bytes
-        if not self.limit_bytes:
-            return free
-        return min(free, self.limit_bytes - await asyncio.to_thread(self._store.used_bytes))
+        room = await asyncio.to_thread(free_bytes, self._store.root) - kept_bytes
+        if self.limit_bytes:
+            room = min(room, self.limit_bytes - await asyncio.to_thread(self._store.used_bytes))
+        return room - sum(self._claims.values()) if optional else room
+
+    async def spare_copies(self) -> list[StoredBlob]:
+        """Return the copies that are in the way of the fallbacks. Raises ModelError."""
+        if self._index.manifest is None or self._is_for_fallback:
+            return []
+        return await self._deletable(-await self.room_bytes(optional=True))
 
     async def require(self, size_bytes: int) -> None:
         """Make sure that a download fits both the budget and the disk. Raises ModelError."""
@@ -79,13 +96,16 @@ class DiskBudget:
             return
         excess = await asyncio.to_thread(self._store.used_bytes) + more_bytes - self.limit_bytes
         if excess > 0:
-            experts, table_parts = await asyncio.to_thread(self._own_blobs)
-            excess -= await self._delete(self._wanted().to_delete(experts, excess, table_parts))
+            excess -= await self.delete(await self._deletable(excess))
         if excess > 0:
             raise DiskFull(
                 f"{more_bytes} bytes of weights do not fit: {excess} too many for device.disk_mb, "
                 "and nothing more may be deleted. Raise it, or remove a model that is not served."
             )
+
+    async def _deletable(self, excess_bytes: int) -> list[StoredBlob]:
+        experts, table_parts = await asyncio.to_thread(self._own_blobs)
+        return self._wanted().to_delete(experts, excess_bytes, table_parts)
 
     def _own_blobs(self) -> tuple[list[StoredBlob], dict[int, StoredBlob]]:
         """Return the stored experts and parts of the n-gram table that only the open model uses.
@@ -107,7 +127,7 @@ class DiskBudget:
         parts = {at: StoredBlob(r.sha256, r.bytes, ()) for at, r in enumerate(table) if is_own(r)}
         return blobs, parts
 
-    async def _delete(self, blobs: list[StoredBlob]) -> int:
+    async def delete(self, blobs: list[StoredBlob]) -> int:
         """Return the bytes. Raises ModelError."""
         if not blobs:
             return 0

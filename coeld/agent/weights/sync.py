@@ -18,7 +18,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
@@ -26,7 +26,7 @@ from typing import Final
 from coeld.agent.support.tasks import aligned_delay_s, run_until, wait_at_most
 from coeld.agent.weights.adoption import adopt
 from coeld.agent.weights.blob_index import BlobIndex
-from coeld.agent.weights.disk_budget import DiskBudget
+from coeld.agent.weights.disk_budget import NO_CLAIMS, DiskBudget
 from coeld.agent.weights.downloader import Downloader, Releases
 from coeld.agent.weights.draft_head_sync import DraftHeadSync, HeadSources
 from coeld.agent.weights.rate import Rate
@@ -39,7 +39,7 @@ from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotForm
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
-from coeld.swarm.events import LoadFailed, SlotEvent, TableChecked
+from coeld.swarm.events import LoadFailed, SlotEvent, StoreChecked, TableChecked
 from coeld.swarm.update.disk import Wanted
 from coeld.wire.health import DISK_STALL_S
 from coeld.wire.status import NextVersionStatus, WeightsStatus
@@ -103,8 +103,9 @@ class ModelSync:
         load: Callable[[Sequence[Lot], LotForm], None],
         emit: Callable[[SlotEvent], None],
         head_sources: HeadSources = lambda _model: [],
+        claims: Mapping[str, int] = NO_CLAIMS,
     ) -> None:
-        """`disk_bytes` configures the DiskBudget. `holders` lists the versions on
+        """`disk_bytes` and `claims` configure the DiskBudget. `holders` lists the versions on
         other devices' disks, and `releases` those that are complete."""
         self._store = store
         self._name = name
@@ -118,10 +119,12 @@ class ModelSync:
         """These orders need a download."""
         self._received, self._ordered = asyncio.Event(), asyncio.Event()
         self._missing_blobs = 0
+        self._reported: tuple[str, bool] | None = None
+        """The node was last told whether the store is complete for this model hash."""
         self.missing_count = Refresher(self._count_missing)
         self._jobs: dict[_SyncJob, _JobState] = {}
         self._index = BlobIndex(store)
-        self.budget = DiskBudget(store, self._index, disk_bytes, wanted)
+        self.budget = DiskBudget(store, self._index, disk_bytes, wanted, claims)
         self._downloader = Downloader(
             store, name, incoming, self.budget, holders, preempted=self._has_orders
         )
@@ -339,6 +342,9 @@ class ModelSync:
         lots_of = self._index.lots
         blobs = manifest.blobs()
         rest = await self._downloader.missing(blobs)
+        if self._reported != (found := (model.model, not rest)):
+            self._reported = found
+            self._emit(StoreChecked(is_complete=not rest))
         if not rest:
             return False
         await self._table.measure_room(manifest)

@@ -35,6 +35,8 @@ class Transfers:
         self.server = BlobServer(
             engine.store, rate_for(config.network.blob_mb_per_s, engine.idle_s)
         )
+        self.claims: dict[str, int] = {}
+        """Maps each fallback that fits the disk to the bytes that it has yet to fetch."""
         self.syncs = [self._new_sync(client) for client in self._slots]
         self._replaced = [asyncio.Event() for _ in self._slots]
 
@@ -58,6 +60,28 @@ class Transfers:
     async def room_bytes(self) -> int:
         """Return the disk space that is available for optional copies. Raises OSError."""
         return await self.syncs[0].budget.room_bytes()
+
+    async def claim(self, name: str, size_bytes: int) -> int:
+        """Set disk space aside for the files that a fallback lacks, and delete spare copies of the
+        open models for that. If it cannot fit, delete nothing, and return the bytes that are
+        missing. Raises ModelError, OSError."""
+        self.claims[name] = size_bytes
+        missing = size_bytes and sum(self.claims.values()) - await self.room_bytes()
+        if missing <= 0:
+            return 0
+        budgets = [sync.budget for sync in self.syncs]
+        spare_bytes = sum([blob.bytes for each in budgets for blob in await each.spare_copies()])
+        if spare_bytes < missing:
+            del self.claims[name]
+            return missing - spare_bytes
+        for budget in budgets:
+            await budget.delete(await budget.spare_copies())
+        return 0
+
+    @property
+    def disk_settings(self) -> str:
+        """Name the settings that limit the store."""
+        return f"{'device.disk_mb and ' if self._device.disk_mb else ''}device.disk_free_mb"
 
     async def count_missing(self, slot: int) -> None:
         """Prepare `status`. It returns soon, also if the disk stalls."""
@@ -118,4 +142,5 @@ class Transfers:
             client.load,
             client.emit,
             self._head_sources,
+            self.claims,
         )
