@@ -4,7 +4,7 @@ A call's head is its text up to the arguments. The parser looks for the same hea
 grammar into the rules here. Calls in JSON have their own heads (coeld.engine.serving.text.calls).
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from coeld.engine.serving.text.argument_rules import ArgumentRules, Lark
@@ -23,22 +23,32 @@ from coeld.engine.serving.text.dialects import (
     Expected,
 )
 from coeld.engine.serving.text.literal_rules import PARENTHESIS
+from coeld.engine.serving.text.schemas import subschemas
 from coeld.engine.serving.text.strings import either, literal
 from coeld.wire.requests import Tool
 
 PYTHON_HEAD: Final = "[{}("
 XML_HEADS: Final = tuple(opener + "{}>\n" for opener in LFM_XML_OPENERS)
 HEADS: Final[dict[Dialect, tuple[str, ...]]] = {
-    LFM: (PYTHON_HEAD, *XML_HEADS),
+    LFM: (PYTHON_HEAD,),
     GEMMA: (GEMMA_CALL + "{}",),
     QWEN4: (FUNCTION + "{}>\n",),
     MISTRAL_NAMED: ("{}" + ARGS,),
 }
 """A tool's name replaces the braces."""
+XML_SUBSCHEMAS_MAX: Final = 512
+"""LFM2 may use XML only if its tools have at most this many subschemas, about 100 usual tools. A
+second notation doubles the grammar, and llguidance allows only 65,000 symbols."""
 
 
-def unmarked_heads(dialect: Dialect, tools: Iterable[Tool]) -> list[str]:
-    return [head.format(tool.name) for tool in tools for head in HEADS.get(dialect, ())]
+def unmarked_heads(dialect: Dialect, tools: Sequence[Tool]) -> list[str]:
+    heads = HEADS.get(dialect, ()) + (XML_HEADS if _also_in_xml(dialect, tools) else ())
+    return [head.format(tool.name) for tool in tools for head in heads]
+
+
+def _also_in_xml(dialect: Dialect, tools: Sequence[Tool]) -> bool:
+    sizes = (len(subschemas(tool.parameters)) for tool in tools)
+    return dialect is LFM and sum(sizes) <= XML_SUBSCHEMAS_MAX
 
 
 class UnmarkedRules:
@@ -60,9 +70,11 @@ class UnmarkedRules:
         dialect, tools = self._expected.dialect, self._expected.tools
         if not tools or dialect not in HEADS:
             return []
-        if dialect is LFM:
+        if _also_in_xml(dialect, tools):
             as_xml = {one.name: ArgumentRules(self._lark, one.parameters).as_xml() for one in tools}
             return [self._python(), self._xml(XML_HEADS, as_xml)]
+        if dialect is LFM:
+            return [self._python()]
         if dialect is QWEN4:
             return [self._xml(HEADS[QWEN4], self._arguments)]
         return [self._gemma() if dialect is GEMMA else self._named()]

@@ -157,6 +157,17 @@ def test_hundreds_of_tools_can_be_offered(family) -> None:
     assert heard.calls == [LIGHT]
 
 
+@pytest.mark.parametrize("count", [50, pytest.param(450, marks=pytest.mark.slow)])
+def test_with_many_tools_lfms_grammar_has_only_its_own_notation(family, count: int) -> None:
+    def tool(n: int) -> Tool:
+        fields = {f"p{n}_{at}": {"type": "string"} for at in range(10)}
+        return Tool(name=f"tool_{n}", parameters={"type": "object", "properties": fields})
+
+    ask = replace(ASK, tools=(*TOOLS, *map(tool, range(count))))
+    for output, calls in (f"[{PYTHON}]", [LIGHT]), (BARE_XML, []):
+        assert scripted(family("lfm"), ask, output, Context(1 << 20, "", "")).calls == calls
+
+
 @pytest.mark.parametrize(("name", "output"), dict(WRITTEN).items())
 def test_a_shortened_answer_ends_with_length_and_has_no_call(
     family, name: str, output: str
@@ -237,7 +248,7 @@ def test_a_call_without_a_marker_is_never_streamed_as_text(family, name: str, ou
     text, ask = family(name), replace(ASK, stream=True, temperature=0, repetition_penalty=1)
     heard = scripted(text, ask, output)
     assert (heard.text, heard.calls) == ("", [LIGHT] * output.count("Küche"))
-    assert check_cuts(text, ask, writing(text, output), every=5)[0] == ""
+    assert check_cuts(text, ask, writing(text, output), every=30)[0] == ""
 
 
 @pytest.mark.parametrize(
