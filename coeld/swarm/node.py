@@ -258,7 +258,7 @@ class Node:
     def _reside(self, now: float) -> bool:
         """Open and close models, and begin requests. Return False if no input had changed."""
         residency, perception = self.residency, self.perception
-        ready = [index for index, slot in enumerate(self.slots) if slot.ready]
+        ready = [index for index, slot in enumerate(self.slots) if self._can_answer(slot)]
         switching = [index for index, slot in enumerate(self.slots) if not slot.rollout.serving]
 
         def inputs() -> object:
@@ -275,6 +275,13 @@ class Node:
         self._advertise_demand()
         self._resided_for = inputs()
         return True
+
+    def _can_answer(self, slot: Slot) -> bool:
+        """A device whose engine has died forwards its requests to those that serve the model."""
+        me = self.perception.me
+        if me.relapses.untested and not me.data_port:
+            return any(offer.model.serving for offer in slot.offers())
+        return slot.ready
 
     def _assign(self, index: int, name: str) -> None:
         if index < len(self.slots):

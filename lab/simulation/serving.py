@@ -159,6 +159,8 @@ class Member:
             self.kill_engine,
         )
         client._address, client._was_killed = ("", 0), False
+        client.slots[0].engine_started(client._address)
+        client.slots[0]._versions = [DEMAND]
         client.slots[0].model, client.slots[0].serves = DEMAND, (DEMAND.name, 4096)
         for finding in self.health.current():
             client._send(SetHealth(finding))

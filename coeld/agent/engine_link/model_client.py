@@ -53,6 +53,8 @@ from coeld.wire.requests import (
 
 REOPEN_S: Final = 5.0
 """After this long, the engine is asked again to open a model."""
+FAILED_STARTS_MAX: Final = 3
+"""After so many in a row, requests no longer wait for this device's engine."""
 
 log = logging.getLogger(__name__)
 
@@ -95,6 +97,7 @@ class ModelClient:
         self.serves: tuple[str, int] | None = None
         """Requests are for the model with this name and context length: the open one, or the one
         whose next version is being opened."""
+        self._failed_starts = 0
         self.is_stopped = False
         """No engine will start again."""
         self.is_prepared = False
@@ -111,6 +114,15 @@ class ModelClient:
     def failed(self) -> bool:
         """Whether the last attempt to open the model failed."""
         return self.model is None and not isinstance(self._why, Starting)
+
+    @property
+    def cannot_start(self) -> bool:
+        return self._failed_starts >= FAILED_STARTS_MAX
+
+    @property
+    def versions(self) -> Sequence[ModelDemand]:
+        """Return the model's versions, as they were last read from the store."""
+        return self._versions or ()
 
     def not_ready(self) -> NoModel:
         """Return the error for a request that comes while no model is open."""
@@ -293,14 +305,18 @@ class ModelClient:
     # The engine
 
     def engine_started(self, address: tuple[str, int]) -> None:
-        self._address, self._try_open_at = address, 0.0
+        self._address, self._try_open_at, self._failed_starts = address, 0.0, 0
 
     def engine_gone(self, error: EngineGone) -> None:
+        self._failed_starts += self._address is None
         self.model = self.serves = self._address = None
         self.gpu = GpuStatus()
         self.backend = BackendStatus()
         self.requests.fail_all(error)
         self._why = Starting("the engine died and is being restarted")
+        if self.cannot_start:
+            self._why = Starting("the engine cannot start. The log of this device says why.")
+        self.open_if_there()
 
     def handle(self, event: events.SlotReport) -> None:
         match event:
@@ -359,8 +375,8 @@ class ModelClient:
 
     def open_if_there(self) -> bool:
         """Have the model opened unless it is open. Return whether it was in the store when that was
-        last read."""
-        if not (self.name and self._address):
+        last read. While no engine starts, the manifests are still read for forwarding."""
+        if not (self.name and (self._address or self._failed_starts)):
             return False
         loop = asyncio.get_running_loop()
         if self.model is None and self._reading is None and loop.time() >= self._try_open_at:

@@ -20,6 +20,12 @@ from coeld.agent.forwarding.continuation import Continuation
 from coeld.agent.forwarding.ledger import Ledger
 from coeld.agent.forwarding.members import Awaited, MemberCalls
 from coeld.agent.forwarding.protocol import ForwardedRequest, Frame
+from coeld.agent.forwarding.serving_view import (
+    ServingView,
+    others_have_room,
+    own_view,
+    view_of_others,
+)
 from coeld.agent.support.http_client import HttpPeer
 from coeld.diagnosis.advice import BROKEN_MODEL
 from coeld.errors import (
@@ -38,6 +44,7 @@ from coeld.errors import (
 )
 from coeld.ids import NodeId
 from coeld.settings.engine import EngineSettings
+from coeld.sizing.context import SHARED_TOKENS_MAX
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.kv_bits import chosen_kv_bits
 from coeld.swarm.events import NanConfirmed, SubmissionFailed, Used
@@ -108,6 +115,8 @@ class Forwarder:
         self.chooser = Chooser(self.me, self.members, self.ledger)
         self._speeds: dict[int, tuple[object, dict[NodeId, Prediction]]] = {}
         """Holds the candidates of each slot, with the inputs that they were computed from."""
+        self._views: dict[int, tuple[object, ServingView | None]] = {}
+        """Does the same for the views of slots whose model is not open here."""
 
     def kv_bits(self, model: ModelDemand) -> int:
         return chosen_kv_bits(self._settings.kv_cache_bits, model.kv_bits)
@@ -117,16 +126,14 @@ class Forwarder:
     ) -> AsyncGenerator[AnswerEvent, None]:
         """Work like `client.generate`. `on_assigned` gets the name of each coordinator before its
         first event, or "" for this device."""
-        await self._wait(lambda: bool(client.model) or not self._is_recovering(client), WAIT_S_MAX)
-        if client.model is None or client.serves is None:
-            raise client.not_ready()
-        self._node.quarantine.check(client.model.model, ask, self._health.clock())
         has_others, pinned = bool(self._node.perception.present()[1:]), self._pinned(ask)
-        outline = outline_of(ask) if has_others else RequestOutline(0, 0)
         can_forward = has_others and protocol.can_carry(pinned)
-        job = _Job(client, client.model, outline, on_assigned, ask, can_forward)
+        model, context_tokens = await self._await_model(client, can_forward)
+        self._node.quarantine.check(model.model, ask, self._health.clock())
+        outline = outline_of(ask) if has_others else RequestOutline(0, 0)
+        job = _Job(client, model, outline, on_assigned, ask, can_forward)
         limits = Relayed(
-            context_tokens=client.serves[1],
+            context_tokens=context_tokens,
             image_pixels_max=self._settings.image_pixels_max,
             private_tag=secrets.randbits(PRIVATE_TAG_BITS),
             utc_offset_s=time.localtime().tm_gmtoff,
@@ -145,6 +152,25 @@ class Forwarder:
                 self._report_failure(job)
             raise
 
+    async def _await_model(self, client: ModelClient, can_forward: bool) -> tuple[ModelDemand, int]:
+        """Return the model and its context length, once this device has it open or the others serve
+        it without this one. Raises NoModel."""
+
+        def find() -> tuple[ModelDemand, int] | None:
+            if client.model and client.serves:
+                return client.model, client.serves[1]
+            if not (can_forward and (view := self._view(client))):
+                return None
+            model = view.swarm.demand
+            pooled = view.layout.context_tokens[self.kv_bits(model) == 8]
+            tokens = self._settings.context_tokens or pooled or SHARED_TOKENS_MAX
+            return model, min(tokens, model.context_max)
+
+        await self._wait(lambda: bool(find()) or not self._is_recovering(client), WAIT_S_MAX)
+        if not (found := find()):
+            raise client.not_ready()
+        return found
+
     def _report_failure(self, job: _Job) -> None:
         deaths = (death for own in self._all_deaths() for death in own)
         if any(item.trace_id == job.trace_id for death in deaths for item in death):
@@ -155,8 +181,8 @@ class Forwarder:
 
     def prepare(self, client: ModelClient) -> None:
         """Have the engine get ready if this device is a coordinator, or the successor of one."""
-        first = self._coordinators(client.index, ())
-        if first and (self.me in first or self.me in self._coordinators(client.index, first)):
+        first = self._coordinators(client, ())
+        if first and (self.me in first or self.me in self._coordinators(client, first)):
             client.prepare()
 
     def _pinned(self, ask: GenerationRequest) -> GenerationRequest:
@@ -179,20 +205,33 @@ class Forwarder:
         failures = sum(not _is_death(error) for error in job.failures.values())
         if failures >= FAILURES_MAX or is_uncovered or not job.can_forward:
             return {}  # after NotCovered, each further attempt would wait for the experts again
-        return self._coordinators(job.client.index, job.failures)
+        return self._coordinators(job.client, job.failures)
 
-    def _coordinators(self, index: int, without: Iterable[NodeId]) -> dict[NodeId, Prediction]:
-        slot, perception = self._node.slots[index], self._node.perception
-        table = slot.placement.table if slot.placement else None
-        if table is None or (layout := table.layout) is None or table.missing_bytes:
+    def _view(self, client: ModelClient) -> ServingView | None:
+        slot, perception = self._node.slots[client.index], self._node.perception
+        if slot.placement:
+            return own_view(slot)
+        inputs = perception.market, perception.supply, client.versions
+        before, view = self._views.get(client.index, (None, None))
+        if inputs != before:
+            view = view_of_others(slot, client.versions)
+            self._views[client.index] = inputs, view
+        return view
+
+    def _coordinators(
+        self, client: ModelClient, without: Iterable[NodeId]
+    ) -> dict[NodeId, Prediction]:
+        if (view := self._view(client)) is None:
             return {}
+        (swarm, layout, absent), perception = view, self._node.perception
         left_out = {*without, *self._health.excluded_coordinators(), *perception.suspects()}
-        absent = table.absent | left_out if layout.blocks(table.absent | left_out) else table.absent
+        if layout.blocks(absent | left_out):
+            absent |= left_out
         inputs = perception.market, perception.supply, layout, absent, left_out
-        before, speeds = self._speeds.get(index, (None, {}))
-        if inputs != before and (swarm := slot.swarm):
+        before, speeds = self._speeds.get(client.index, (None, {}))
+        if inputs != before:
             speeds = candidates(swarm, layout, absent, left_out) if swarm.present[1:] else {}
-            self._speeds[index] = inputs, speeds
+            self._speeds[client.index] = inputs, speeds
         return speeds
 
     # The attempts
@@ -266,7 +305,11 @@ class Forwarder:
             raise WrongResult(f"{job.model.name} is broken: {cause}. {BROKEN_MODEL}")
 
     def _is_recovering(self, client: ModelClient) -> bool:
-        """Return whether an engine has died, and the request may succeed once it is back."""
+        """Return whether an engine has died, and the request may succeed once it is back or the
+        others have taken over."""
+        slot = self._node.slots[client.index]
+        if client.cannot_start and not others_have_room(slot, client.versions):
+            return False
         records = (record.relapses for record in self._node.perception.present())
         awaits_test = any(each.untested and not each.is_wrong for each in records)
         return awaits_test and not (client.failed or client.is_stopped)
@@ -276,8 +319,10 @@ class Forwarder:
 
         def is_served() -> bool:
             slot = self._node.slots[job.client.index]
+            if slot.placement is None:
+                return bool(self._candidates(job))
             is_wrong = self.me in self._health.having(Condition.WRONG)
-            has_coordinator = not is_wrong or bool(self._coordinators(slot.index, ()))
+            has_coordinator = not is_wrong or bool(self._coordinators(job.client, ()))
             return has_coordinator and slot.ready and not slot.lacks_memory
 
         has_died = any(map(_is_death, job.failures.values()))
