@@ -236,6 +236,11 @@ class Node:
             return FULL_PACE
         return pace
 
+    def _is_planned_slow(self) -> bool:
+        layouts = (slot.placement.table.layout for slot in self.slots if slot.placement)
+        devices = (each for layout in layouts if layout for each in layout.participants)
+        return any(each.device == self.node_id and each.pace_percent < 100 for each in devices)
+
     def _decide(self, now: float) -> None:
         self._decided = self._change_counts()  # its own changes cause one more decision
         self._reside(now)
@@ -355,7 +360,8 @@ class Node:
                 self.perception.membership.suspect(node, now, "a forward pass with it failed")
             case ResourcesSampled(resources, is_importing):
                 budget_bytes = self.squeeze.budget(resources, now)
-                pace = self._checked_pace(self._pace.update(resources.pace, now, is_importing))
+                pace = self._pace.update(resources.pace, now, is_importing, self._is_planned_slow())
+                pace = self._checked_pace(pace)
                 record = updated(with_resources(me, resources, budget_bytes), pace=pace)
                 self.perception.advertise(record, urgent=pace != me.pace)
             case LinksMeasured(links):

@@ -175,8 +175,8 @@ def test_requests_beyond_requests_max_are_priced_as_waiting():
 @pytest.mark.parametrize("idle_speed", [0.4, 1.0], ids=["steady", "heat"])
 def test_a_throttled_board_is_measured_before_it_is_believed(idle_speed, hours):
     """It computes at 40 %. One that is only hot has its full speed for a minute after a rest, so
-    it returns and leaves again after each backoff: about twice an hour."""
-    moves_max = 4 * (1 + hours) if idle_speed == 1 else 2
+    it returns and leaves again after each wait: at once, after an hour, and then every six."""
+    moves_max = 5 + 2 * (hours // 6) if idle_speed == 1 else 2
     pis = [Spec(6_900_000_000, 11_400, 80, offload_bytes=10**11)] * 4
     world = world_of(0, qwen(), pis, LAN, config=replace(RARE_BEATS, spans=False))
     world.start_all()

@@ -2,6 +2,9 @@
 
 A slowdown is advertised once it has held for a few samples, and routes follow it at once. Placement
 sees it only when it is *lasting*, so a burst moves no weights, even if a round opens during it.
+
+A board that overheats recovers as soon as a new layout gives it less work, so that recovery proves
+nothing. If it slows down again after such a return, it keeps offering the lower speed for hours.
 """
 
 from collections import deque
@@ -18,27 +21,37 @@ SAMPLES: Final = 2
 SLOW_BELOW_PERCENT: Final = 85
 RECOVERED_FROM_PERCENT: Final = 90
 LASTING_S: Final = 90.0
+RETURN_WAITS_S: Final = 0.0, 3600.0, 6 * 3600.0
+"""A device that the layout counts as slow waits so long before its first, second and any later
+return. Each return costs two new layouts if it slows down again."""
 
 
 class PaceFilter:
     def __init__(self) -> None:
         self._recent = deque([FULL_PACE] * SAMPLES, maxlen=SAMPLES)
         self._pace = FULL_PACE
-        self._full_at = self._slow_at = 0.0
+        self._full_at = self._slow_at = self._reduced_at = 0.0
         self._is_lasting = False
-        self._slowdowns = 0
-        """Counts the lasting ones that no program has caused, since an hour at full speed."""
+        self._slowdowns = self._returns = 0
+        """These count the lasting slowdowns that no program has caused, and those of them that a
+        layout has followed. An hour of offering the full speed resets both."""
 
     @property
     def keeps_slowing(self) -> bool:
         return self._slowdowns > 1 and self._pace != FULL_PACE and not self._pace.busy
 
-    def update(self, sample: Pace, now: float, is_importing: bool = False) -> Pace:
+    def update(
+        self, sample: Pace, now: float, is_importing: bool = False, is_planned_slow: bool = False
+    ) -> Pace:
         """Return what to advertise after this sample. A lasting slowdown that no program causes
         ends only after a backoff at full speed. None becomes lasting during an import."""
-        if now - self._slow_at >= GOOD_SERVICE_S:
-            self._slowdowns = 0
+        if self._pace != FULL_PACE:
+            self._reduced_at = now
+        elif now - self._reduced_at >= GOOD_SERVICE_S:
+            self._slowdowns = self._returns = 0
         was_lasting, hold_s = self._is_lasting, backoff_s(self._slowdowns)
+        if is_planned_slow:
+            hold_s = max(hold_s, RETURN_WAITS_S[min(self._returns, len(RETURN_WAITS_S) - 1)])
         self._recent.append(sample)
         lowest, highest = min(self._recent), max(self._recent)
         nearest = min(max(lowest, self._pace), highest)
@@ -51,6 +64,7 @@ class PaceFilter:
                 self._pace = highest
         elif lowest.percent >= RECOVERED_FROM_PERCENT:
             if self._pace.busy or not self._is_lasting or now - self._slow_at >= hold_s:
+                self._returns += is_planned_slow and was_lasting and not self._pace.busy
                 self._pace = FULL_PACE
         elif moved(self._pace.percent, nearest.percent, *SPEED_BAND):
             self._pace = nearest

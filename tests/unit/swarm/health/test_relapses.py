@@ -95,3 +95,16 @@ def test_repeated_slowness_has_a_backoff_of_its_own() -> None:
         pace.update(FULL_PACE, now := now + rest_s)
     assert minutes == [*SHORT_MIN, 0]
     assert is_named == [each > 0 for each in minutes]
+
+
+def test_a_device_that_slows_down_after_each_return_to_the_layout_waits_for_hours() -> None:
+    pace, now, minutes = PaceFilter(), 0, []
+    for rest_s, is_busy in *[(0, False)] * 4, (0, True), (GOOD_SERVICE_S, False), (0, False):
+        for _ in range(4):
+            pace.update(Pace(45, busy=is_busy), now := now + 60)
+        recovered_at = now
+        while pace.update(FULL_PACE, now := now + 20, is_planned_slow=True) != FULL_PACE:
+            pass
+        minutes.append((now - recovered_at) // 60)
+        pace.update(FULL_PACE, now := now + rest_s)
+    assert minutes == [0, 60, 360, 360, 0, 360, 0]
