@@ -41,6 +41,8 @@ def test_no_count_of_relapses_costs_an_answer(fleet: str, seed: int) -> None:
                 await asyncio.sleep(rng.choice((0.01, 1, 4)))
             await swarm.assert_available()
         faulty, faults = rng.choice(members), ["dies", "dies_in_answers"]
+        while not (faulty.device.table and faulty.device.table.layout):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)  # it has forwarded its request while its engine restarts
         if len(faulty.device.table.layout.holders - faulty.device.table.absent) > 2:
             faults.append("miscomputes")  # only a majority can name the culprit
         setattr(faulty.faults, fault := rng.choice(faults), True)

@@ -29,6 +29,15 @@ def test_only_wrong_results_bar_a_device_beyond_16_minutes(cause) -> None:
     assert minutes == (LONG_MIN if cause is RelapseCause.WRONG else SHORT_MIN)
 
 
+@pytest.mark.parametrize("is_tested", [False, True])
+def test_a_death_does_not_hide_a_wrong_result_that_awaits_its_test(is_tested: bool) -> None:
+    relapses = Relapses()
+    relapses.add(RelapseCause.WRONG, 0.0)
+    relapses.tested(is_tested or None, 1.0)
+    relapses.add(RelapseCause.DIED, 2.0)
+    assert relapses.record.cause == (RelapseCause.DIED if is_tested else RelapseCause.WRONG)
+
+
 def test_each_hour_of_good_service_forgives_one_relapse() -> None:
     relapses, counts = Relapses(), []
     relapses.restore(RelapseRecord(2, "died", untested=True), 0.0)

@@ -1,0 +1,35 @@
+"""A barred device is tested early only if the swarm needs it."""
+
+import pytest
+
+from coeld.swarm.events import BeginTest, Tick
+from coeld.swarm.sim.device import Spec
+from coeld.wire.health import HealthTable, RelapseCause, RelapseRecord
+from lab.simulation.simulated import World
+
+DESKTOP, FAST_BOARD = Spec(10**9, 100_000), Spec(10**9, 90_000)
+SLOW_BOARD, SMALL_BOARD = Spec(10**9, 1000), Spec(40_000_000, 1000)
+
+
+@pytest.mark.parametrize(
+    ("other", "cause", "is_tested"),
+    [
+        (FAST_BOARD, RelapseCause.DIED, False),
+        (SLOW_BOARD, RelapseCause.DIED, True),
+        (SLOW_BOARD, RelapseCause.WRONG, False),
+        (SMALL_BOARD, RelapseCause.WRONG, True),
+    ],
+    ids=["spare", "wanted for speed", "miscomputing and fast", "miscomputing and needed"],
+)
+def test_speed_is_no_reason_to_test_a_miscomputing_device_early(other, cause, is_tested) -> None:
+    world, tests = World(0, [DESKTOP, other]), []
+    world.watchers.append(lambda _world, _device, effect: tests.append(type(effect) is BeginTest))
+    world.start_all()
+    world.run(10)
+    desktop = world.device(0)
+    desktop.node.health = HealthTable(desktop.id, 1.0, lambda: world.now)
+    desktop.node.relapses.restore(RelapseRecord(1, cause.value), 0.0)
+    desktop.node.relapses.add(cause, world.now)
+    world.feed(desktop, Tick())
+    world.run(50)
+    assert any(tests) == is_tested
