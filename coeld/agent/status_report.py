@@ -89,7 +89,11 @@ class StatusReporter:
         parts = self._parts
         labels = {alias.name: alias.label for alias in parts.models.alias_entries()}
         rows = fallback_status(parts.node.residency, parts.models.fallbacks_used)
-        return [structs.replace(row, label=labels.get(row.name, "")) for row in rows]
+        unstored = parts.models.replication.unstored
+        for row in rows:
+            row.label = labels.get(row.name, "")
+            row.not_stored = {name: unstored[name] for name in row.targets[1:] if name in unstored}
+        return rows
 
     def _engine(self, shown: ModelClient, stats: EngineStats | None) -> EngineStatus:
         parts = self._parts

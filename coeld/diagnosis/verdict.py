@@ -16,7 +16,6 @@ from coeld.diagnosis.devices import away, names_text, present
 from coeld.diagnosis.lost_models import lost_models
 from coeld.diagnosis.releases import (
     needs_older_member,
-    protocol_split,
     unreadable_models,
     version_split,
 )
@@ -31,9 +30,7 @@ from coeld.diagnosis.storage import (
     unstored_fallbacks,
 )
 from coeld.wire.status import DaemonStatus, State, Verdict
-from coeld.wire.status_node import MemberStatus
-
-__all__ = ["STILL_ANSWERS", "UNLOADED", "decide", "present", "protocol_split"]
+from coeld.wire.status_node import MemberStatus, RoutesStatus
 
 UNLOADED: Final = "the default model was unloaded: the next request opens it"
 STILL_ANSWERS: Final = "The model still answers."
@@ -41,6 +38,10 @@ STILL_ANSWERS: Final = "The model still answers."
 
 def decide(status: DaemonStatus, now: float) -> Verdict:
     """Return the verdict at Unix time `now`. Of several causes, it names the one to mend first."""
+    if _fallback_is_closed(status):  # judge the fallback, which is like an unloaded default
+        node = structs.replace(status.node, model=None, routes=RoutesStatus())
+        engine = structs.replace(status.engine, trouble=UNLOADED, load_trouble="")
+        status = structs.replace(status, node=node, engine=engine)
     if _can_answer(status):
         if failing := _needs_faulty_device(status) or _broken_model(status):
             return failing
@@ -59,6 +60,21 @@ def decide(status: DaemonStatus, now: float) -> Verdict:
         return version_split(status, "starting") or _starting(status, now)
     # A missing member or engine explains a lack of memory, of weights or of any model.
     return missing_members(status, now, "unavailable") or _needs_faulty_device(status) or obstacle
+
+
+def _fallback_is_closed(status: DaemonStatus) -> bool:
+    """Return whether the default is a fallback that the next request will open, while the status
+    describes the target that it replaces. That stays open for a while, in case its device returns.
+    """
+    default = status.agent.default_model
+    replaces_it = any(
+        alias.answering == default != status.model_name and status.model_name in alias.targets
+        for alias in status.fallbacks
+    )
+    return replaces_it and any(
+        one.name == default and one.state == "closed" and one.devices and not one.missing_bytes
+        for one in status.models
+    )
 
 
 def _can_answer(status: DaemonStatus) -> bool:

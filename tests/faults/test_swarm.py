@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.store.store import Store
+from coeld.store.store import Store, size_text
 from lab.daemons import driver
 from lab.daemons.driver import Device
 from lab.waiting import until
@@ -84,7 +84,7 @@ def test_a_swarm_that_became_too_small_says_what_is_missing_and_recovers(
         assert status == 503
         missing = body["error"]["missing_bytes"]
         assert 0 < missing < experts
-        assert str(missing) in body["error"]["message"]
+        assert size_text(missing) in body["error"]["message"]
         devices[1].start()
         until(lambda: ask(devices[0])[0] == 200)
 

@@ -34,6 +34,11 @@ FROZEN = UNPLUGGED | {"network.paths": [path_to(KITCHEN)]}
 BROKER = {"host": "hub", "port": 1, "external": True, "up": False, "trouble": "No"}
 HOUSE = {"name": "me--house", "label": "me/house", "targets": ["big", "tiny"], "answering": "tiny"}
 BIG = {"name": "big", "kind": "chat", "default": False, "devices": []}
+SMALL = BIG | {"name": "small", "state": "closed", "devices": [GARAGE["node"]]}
+TAKING_TURNS = UNPLUGGED | SHORT | {
+    "fallbacks": [HOUSE | {"targets": ["tiny", "small"], "answering": "small"}],
+    "agent.default_model": "small",
+}  # fmt: skip
 FULL = {"node.members": [KITCHEN, ATTIC, GARAGE | {"disk_full": True}], "storage.full": "/store"}
 READ_ONLY = {"node.members": [KITCHEN, ATTIC, GARAGE | {"read_only": True}]}
 BAD_BLOB = {"engine.load_trouble": f"blob /store/{'a' * 64} is missing or damaged"}
@@ -164,6 +169,16 @@ SITUATIONS = {
     "the desktop sleeps": (
         UNPLUGGED | {"fallbacks": [HOUSE], "models": [BIG]},
         f"degraded: {AWAY}. The running devices cannot serve big. me/house falls back from big to",
+        "",
+    ),
+    "the fallback waits for a request": (
+        TAKING_TURNS | {"models": [SMALL]},
+        f"degraded: {AWAY}. me/house falls back from tiny to small.",
+        "",
+    ),
+    "the fallback does not fit either": (
+        TAKING_TURNS | {"models": [SMALL | {"missing_bytes": 1}]},
+        f"unavailable: {AWAY}, and the rest cannot answer.",
         "",
     ),
     "frozen": (FROZEN, f"degraded: {AWAY}.", ""),

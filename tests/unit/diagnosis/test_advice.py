@@ -28,6 +28,14 @@ SETTINGS = [
     for key in structs.fields(section.type)
 ]
 SETTING = re.compile("|".join([*map(re.escape, SETTINGS), "brokers_only"]))
+GUARDED = {
+    "diagnosis/brokers.py": "brokers_only",
+    "diagnosis/storage.py": "device.disk_free_mb",
+    "diagnosis/verdict.py": "memory.budget_mb",
+    "engine/model/kv_cache/disk_cache.py": "engine.prefix_cache_disk_mb",
+    "ui/render/plan_tables.py": "memory.budget_mb",
+}
+"""These files check that the setting is set, or explain an argument of `coeld plan`."""
 
 
 def texts_in(path: Path) -> Iterator[str]:
@@ -90,6 +98,22 @@ def test_the_situations_cover_every_sentence_of_every_verdict() -> None:
         and text not in (DAMAGED, UNLOADED)  # these are only compared with errors
     ]
     assert not uncovered, "add a situation to tests/harness/situations.py for each of these"
+
+
+def test_no_message_skips_a_confirmation_or_assumes_a_setting() -> None:
+    """This covers errors and log lines too. Only arguments may consist of `--yes`."""
+    change = re.compile(rf"\b(?:[Rr]aise|[Ll]ower|[Rr]emove)\b[^.:;]*?({SETTING.pattern})")
+    found = []
+    for path in PACKAGE.rglob("*.py"):
+        name = str(path.relative_to(PACKAGE))
+        if not re.search(f"--yes|{SETTING.pattern}", path.read_text()):
+            continue
+        for text in texts_in(path):
+            assumed = {*change.findall(text)} - {GUARDED.get(name)}
+            if assumed or ("--yes" in text and text != "--yes"):
+                found.append(f"{name}: {text}")
+    found += [path.name for path in PACKAGE.glob("agent/page/*") if "--yes" in path.read_text()]
+    assert not found
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,12 @@
 """Each situation of a swarm gets the verdict, the cause and the command that its owner needs."""
 
+import re
 import shlex
 from typing import Any
 
 import pytest
 from msgspec import structs
 
-from coeld.diagnosis.verdict import STILL_ANSWERS
 from coeld.ui.cli import parser_for
 from tests.harness.situations import DOWNLOAD, EMPTY, NEW, SITUATIONS
 from tests.harness.verdicts import UNCOVERED, verdict_of
@@ -18,7 +18,7 @@ def test_each_situation(changes: dict[str, Any], headline: str, command: str) ->
     assert (verdict.headline[: len(headline)], verdict.command) == (headline, command)
     assert bool(verdict.advice) == (verdict.state in ("degraded", "unavailable"))
     assert verdict.advice.endswith(":") == bool(verdict.command)
-    says_it_answers = verdict.advice.startswith((STILL_ANSWERS, "tiny still answers."))
+    says_it_answers = bool(re.match(r"(The model|\w+) still answers\. ", verdict.advice))
     assert says_it_answers == (verdict.state == "degraded" and "is broken" not in headline)
     for part in filter(None, verdict.command.split(" && ")):
         words = shlex.split(part.removeprefix("sudo "))[1:]
