@@ -44,7 +44,9 @@ REPEATED: Final = {
     ),
 }
 SLOWING: Final = DeviceFault(
-    "The processor of {} keeps slowing down.", "Check the cooling and the power supply there."
+    "The processor of {} keeps slowing down.",
+    "Check the cooling and the power supply there. Then restart coeld there, so that it is used "
+    "fully at once.",
 )
 
 
