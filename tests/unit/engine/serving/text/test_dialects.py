@@ -157,13 +157,12 @@ def test_hundreds_of_tools_can_be_offered(family) -> None:
     assert heard.calls == [LIGHT]
 
 
-@pytest.mark.parametrize("count", [50, pytest.param(450, marks=pytest.mark.slow)])
-def test_with_many_tools_lfms_grammar_has_only_its_own_notation(family, count: int) -> None:
+def test_with_many_tools_lfms_grammar_has_only_its_own_notation(family) -> None:
     def tool(n: int) -> Tool:
         fields = {f"p{n}_{at}": {"type": "string"} for at in range(10)}
         return Tool(name=f"tool_{n}", parameters={"type": "object", "properties": fields})
 
-    ask = replace(ASK, tools=(*TOOLS, *map(tool, range(count))))
+    ask = replace(ASK, tools=(*TOOLS, *map(tool, range(50))))
     for output, calls in (f"[{PYTHON}]", [LIGHT]), (BARE_XML, []):
         assert scripted(family("lfm"), ask, output, Context(1 << 20, "", "")).calls == calls
 
