@@ -6,10 +6,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from coeld.errors import BadRequest, ConfigError
-from coeld.settings.text_files import read_text
+from coeld.settings.text_files import read_whole_text
 
 FILE_BYTES_MAX: Final = 16 << 20
 """A tokenizer_config.json, which may hold the template, has up to a few megabytes."""
+CHARS_MAX: Final = 4 << 20
+TAGS_MAX: Final = 5_000
+"""A template at either limit takes Jinja seconds to compile. Real ones have hundreds of tags."""
 
 
 class OwnTemplate(NamedTuple):
@@ -25,15 +28,18 @@ def read_own_template(path: Path) -> OwnTemplate:
     from coeld.store.chat_template import compile_template  # jinja2
 
     try:
-        text = read_text(path, FILE_BYTES_MAX)
+        text = read_whole_text(path, FILE_BYTES_MAX)
     except ConfigError as exc:
         raise BadRequest(f"--chat-template: {exc}") from exc
-    if path.stat().st_size > FILE_BYTES_MAX:
-        raise BadRequest(f"--chat-template: {path} is too large for a template. Check the path.")
     if path.suffix.lower() == ".json":
         text = _from_json(path, text)
     if not text.strip():
         raise BadRequest(f"--chat-template: {path} is empty. Name a file with a Jinja template.")
+    if len(text) > CHARS_MAX or text.count("{{") + text.count("{%") > TAGS_MAX:
+        raise BadRequest(
+            f"--chat-template: {path} is too large for a template, which may have {CHARS_MAX:,} "
+            f"characters and {TAGS_MAX:,} tags. Check the path."
+        )
     try:
         compile_template(text)
     except ValueError as exc:

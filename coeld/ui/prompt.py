@@ -17,6 +17,7 @@ from typing import Final
 
 from coeld.errors import BadRequest
 from coeld.settings.text_files import encoding_of
+from coeld.ui.question import INPUT_BYTES_MAX
 
 HISTORY_MAX: Final = 1000
 """This many messages are kept for the next run."""
@@ -31,17 +32,11 @@ class LineReader:
         self.by_hand = sys.stdin.isatty()
         self._history = usual_history()
         self._readline = self._prepare() if self.by_hand else None
-        self._knows_encoding = self.by_hand
+        self._knows_encoding = False
 
     def read(self) -> str:
         """Returns the next message. Raises EOFError at the end, KeyboardInterrupt at Ctrl-C."""
-        if self._knows_encoding:
-            lines = [input("> ")]
-        else:
-            print("> ", end="", flush=True)  # a program may wait for the prompt before it writes
-            _detect_encoding()
-            self._knows_encoding = True
-            lines = [input()]
+        lines = [input("> ") if self.by_hand else self._read_piped()]
         with contextlib.suppress(EOFError):
             while self.by_hand and select.select([sys.stdin], [], [], PASTED_S)[0]:
                 lines.append(input("  "))
@@ -50,6 +45,21 @@ class LineReader:
             _remember(self._readline, text)
             self._save(text)
         return text
+
+    def _read_piped(self) -> str:
+        """Raises EOFError and BadRequest."""
+        print("> ", end="", flush=True)  # a program may wait for the prompt before it writes
+        if not self._knows_encoding:
+            _detect_encoding()
+            self._knows_encoding = True
+        if not (line := sys.stdin.readline(INPUT_BYTES_MAX + 1)):
+            raise EOFError
+        if len(line) > INPUT_BYTES_MAX:
+            raise BadRequest(
+                f"a line of standard input is larger than {INPUT_BYTES_MAX >> 20} MiB, which is "
+                "the limit of a request."
+            )
+        return line.removesuffix("\n")
 
     def _prepare(self) -> ModuleType | None:
         _edit_as_utf8()

@@ -6,7 +6,7 @@ is a mistake.
 
 import json
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from difflib import get_close_matches
 from typing import Any, Final, Literal
@@ -19,8 +19,12 @@ from coeld.importing.sources.names import find_name, model_name, parse_alias
 from coeld.settings.text_files import decoded
 from coeld.swarm.update.aliases import after_edit, targets
 from coeld.wire.defaults import Defaults
-from coeld.wire.demand import Alias, Aliases
+from coeld.wire.demand import MODELS_MAX, Alias, Aliases
+from coeld.wire.shared_table import TABLE_BYTES_MAX
 
+TEXT_BYTES_MAX: Final = TABLE_BYTES_MAX // 2
+"""The aliases are part of the shared table. Beyond its limit, members would exchange none of it."""
+CHANGES_MAX: Final = 16 * MODELS_MAX
 CHECKSUM_LINE: Final = re.compile(r"^[ \t]{64}\r?$", re.MULTILINE)
 SEPARATORS: Final = re.compile(r"[\s,:]*")
 KEYS: Final = Defaults.__struct_fields__
@@ -44,16 +48,21 @@ def edited_aliases(data: bytes, before: Aliases, models: Collection[str]) -> Ali
         text = decoded(data)
     except ValueError as exc:
         raise InvalidEdit(str(exc)) from None
+    if len(text.encode()) > TEXT_BYTES_MAX:
+        raise InvalidEdit(f"it is larger than the limit of {TEXT_BYTES_MAX >> 20} MiB")
     if found := CHECKSUM_LINE.search(text, len(text.rstrip())):
         raise _invalid(text, found.start(), "this line is a checksum, and must be deleted")
     rows = _converted(text, _parsed(text), _Edited, ()).aliases
     stored = {alias.name: json.loads(msgspec.json.encode(alias)) for alias in before}
-    changed = []
+    changed: list[Alias] = []
+    known = targets(before, models)
     for index, row in enumerate(rows):
         if not (row and isinstance(row[0], str) and stored.get(row[0]) == row):
             path = "aliases", index
+            if len(changed) == CHANGES_MAX:
+                raise _invalid(text, _offset(text, path), f"over {CHANGES_MAX} entries are changed")
             _check_keys(text, row, path)
-            changed.append(_converted(text, _normalized(row, before, models), Alias, path))
+            changed.append(_converted(text, _normalized(row, models, known), Alias, path))
     return after_edit(before, tuple(changed))
 
 
@@ -81,13 +90,13 @@ def _check_keys(text: str, row: list[Any], path: JsonPath) -> None:
             raise _invalid(text, _offset(text, (*path, 3, key)), cause)
 
 
-def _normalized(row: list[Any], before: Aliases, models: Collection[str]) -> list[Any]:
+def _normalized(row: list[Any], models: Collection[str], aliases: Mapping[str, str]) -> list[Any]:
     """Spells names as `coeld model cp` does. What is invalid stays, for `_converted` to report."""
 
     def model(name: Any) -> Any:
         if not (name and isinstance(name, str)):
             return name
-        return find_name(name, models, targets(before, models)) or model_name(name)
+        return find_name(name, models, aliases) or model_name(name)
 
     if len(row) < 3:
         return row

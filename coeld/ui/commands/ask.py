@@ -20,6 +20,8 @@ from coeld.ui.schema_file import response_format
 
 IMAGE_BYTES_MAX: Final = 35 << 20
 """An image of this size still fits the body of a request as base64."""
+IMAGES_BYTES_MAX: Final = 36 << 20
+"""As base64, this much fills the whole body."""
 CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """Matches the control characters other than tab and line feed."""
 
@@ -105,7 +107,7 @@ def run(arguments: argparse.Namespace) -> None:
         arguments.wrong("--reasoning-budget needs the chat template, which --raw leaves out")
     if arguments.raw and arguments.image:
         arguments.wrong("--image needs the chat template, which --raw leaves out")
-    images = [*map(_image_part, arguments.image)]
+    images = _image_parts(arguments.image)
     text = read_question(arguments.text, arguments.raw) or ""
     if not text.strip():
         if not arguments.text:
@@ -115,7 +117,21 @@ def run(arguments: argparse.Namespace) -> None:
         ask(text, arguments, images)
 
 
-def _image_part(path: Path) -> dict[str, Any]:
+def _image_parts(paths: list[Path]) -> list[dict[str, Any]]:
+    parts, total_bytes = [], 0
+    for data in map(_read_image, paths):
+        total_bytes += len(data)
+        if total_bytes > IMAGES_BYTES_MAX:
+            raise BadRequest(
+                f"the images are larger than {IMAGES_BYTES_MAX >> 20} MiB together, which is the "
+                "limit of a request. Send fewer or smaller ones."
+            )
+        url = f"data:application/octet-stream;base64,{b64encode(data).decode()}"
+        parts.append({"type": "image_url", "image_url": {"url": url}})
+    return parts
+
+
+def _read_image(path: Path) -> bytes:
     try:
         with path.open("rb") as file:
             data = file.read(IMAGE_BYTES_MAX + 1)
@@ -123,8 +139,7 @@ def _image_part(path: Path) -> dict[str, Any]:
         raise BadRequest(f"cannot read {path}: {exc.strerror}.") from exc
     if not 0 < len(data) <= IMAGE_BYTES_MAX:
         raise BadRequest(f"{path} is empty, or larger than {IMAGE_BYTES_MAX >> 20} MiB.")
-    url = f"data:application/octet-stream;base64,{b64encode(data).decode()}"
-    return {"type": "image_url", "image_url": {"url": url}}
+    return data
 
 
 def ask(text: str, arguments: argparse.Namespace, images: Sequence[dict[str, Any]] = ()) -> None:

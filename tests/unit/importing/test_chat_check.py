@@ -146,6 +146,7 @@ def test_a_byte_order_mark_in_a_folder_is_not_part_of_the_prompt() -> None:
         ("t.jinja", b"Gr\xfc\xdfe", "not UTF-8"),
         ("template", b"{{ .Prompt }}", "Go templates"),
         ("t.json", b'{\n"chat_template": "x",}', "(line 2, column"),
+        pytest.param("t.jinja", b"{{ x }}" * 5_001, "5,000 tags", id="many tags"),
         ("t.json", b"{}", "the key chat_template"),
     ],
 )

@@ -10,6 +10,7 @@ import pytest
 
 from coeld.agent.api.answering import BODY_BYTES_MAX
 from coeld.errors import BadRequest
+from coeld.ui.cli import main
 from coeld.ui.prompt import LineReader
 from coeld.ui.question import INPUT_BYTES_MAX, read_question
 
@@ -84,10 +85,18 @@ def test_a_socket_is_read_like_a_pipe_unless_it_stays_empty(monkeypatch, capsys)
 def test_input_beyond_the_limit_of_a_request_is_refused_without_reading_it_all(pipe):
     pipe(b"a" * INPUT_BYTES_MAX)
     assert len(read_question([])) == INPUT_BYTES_MAX == BODY_BYTES_MAX
-    pipe(b"a" * 2 * INPUT_BYTES_MAX)
-    with pytest.raises(BadRequest, match="larger than 8 MiB"):
-        read_question([])
-    assert os.lseek(sys.stdin.fileno(), 0, os.SEEK_CUR) < 1.1 * INPUT_BYTES_MAX
+    for read in lambda: read_question([]), lambda: LineReader().read():
+        pipe(b"a" * 2 * INPUT_BYTES_MAX)
+        with pytest.raises(BadRequest, match="larger than 8 MiB"):
+            read()
+        assert os.lseek(sys.stdin.fileno(), 0, os.SEEK_CUR) < 1.1 * INPUT_BYTES_MAX
+
+
+def test_images_that_no_request_can_hold_together_are_refused(tmp_path, capsys):
+    with (image := tmp_path / "photo.png").open("wb") as file:
+        file.truncate(20 << 20)
+    assert main(["ask", "What?", "--image", str(image), "--image", str(image)]) == 1
+    assert "images are larger than 36 MiB" in capsys.readouterr().err
 
 
 def test_a_wait_for_the_rest_of_the_input_is_announced(monkeypatch):

@@ -87,6 +87,16 @@ def test_a_file_in_a_legacy_encoding_is_reported(store):
     assert "is not UTF-8" in rejected_edit(store)
 
 
+@pytest.mark.parametrize(
+    ("count", "system_chars", "cause"), [(1, 5 << 20, "4 MiB"), (5000, 1, "over 4096 entries")]
+)
+def test_an_edit_that_is_too_large_to_share_is_reported(store, count, system_chars, cause):
+    rows = [[f"a{index}", 1, "big", {"system": "x" * system_chars}] for index in range(count)]
+    (store.root / FILE).write_text(json.dumps({"aliases": rows}))
+    assert cause in rejected_edit(store)
+    assert read_aliases(store) == BEFORE
+
+
 def test_a_checksum_that_was_left_in_is_reported(store):
     path = store.root / FILE
     later_s = path.stat().st_mtime + 60
