@@ -19,7 +19,7 @@ from coeld.importing.sources.names import find_name, model_name, parse_alias
 from coeld.settings.text_files import decoded
 from coeld.swarm.update.aliases import after_edit, targets
 from coeld.wire.defaults import Defaults
-from coeld.wire.demand import MODELS_MAX, Alias, Aliases
+from coeld.wire.demand import MODELS_MAX, Alias, Aliases, ModelNames
 from coeld.wire.shared_table import TABLE_BYTES_MAX
 
 TEXT_BYTES_MAX: Final = TABLE_BYTES_MAX // 2
@@ -62,7 +62,9 @@ def edited_aliases(data: bytes, before: Aliases, models: Collection[str]) -> Ali
             if len(changed) == CHANGES_MAX:
                 raise _invalid(text, _offset(text, path), f"over {CHANGES_MAX} entries are changed")
             _check_keys(text, row, path)
-            changed.append(_converted(text, _normalized(row, models, known), Alias, path))
+            alias = _converted(text, _normalized(row, models, known), Alias, path)
+            _converted(text, alias.defaults.fallbacks, ModelNames, (*path, 3, "fallbacks"))
+            changed.append(alias)
     return after_edit(before, tuple(changed))
 
 

@@ -67,6 +67,7 @@ def test_names_are_spelled_as_the_command_spells_them(store):
         ("0.5", "7", "<= 2"),
         ('"END"', "17", "expected `str`"),
         ('"big"', '"big one"', "at most 64 letters"),
+        ('          "small"', '          "small "', "at most 64 letters"),
         ('"version": 2', '"version": 9', "invalid enum value"),
     ],
 )
