@@ -38,7 +38,7 @@ STILL_ANSWERS: Final = "The model still answers."
 
 def decide(status: DaemonStatus, now: float) -> Verdict:
     """Return the verdict at Unix time `now`. Of several causes, it names the one to mend first."""
-    if _fallback_is_closed(status):  # judge the fallback, which is like an unloaded default
+    if _fallback_awaits_request(status):  # it is like an unloaded default
         node = structs.replace(status.node, model=None, routes=RoutesStatus())
         engine = structs.replace(status.engine, trouble=UNLOADED, load_trouble="")
         status = structs.replace(status, node=node, engine=engine)
@@ -62,19 +62,23 @@ def decide(status: DaemonStatus, now: float) -> Verdict:
     return missing_members(status, now, "unavailable") or _needs_faulty_device(status) or obstacle
 
 
-def _fallback_is_closed(status: DaemonStatus) -> bool:
-    """Return whether the default is a fallback that the next request will open, while the status
-    describes the target that it replaces. That stays open for a while, in case its device returns.
-    """
-    default = status.agent.default_model
-    replaces_it = any(
-        alias.answering == default != status.model_name and status.model_name in alias.targets
+def _fallback_awaits_request(status: DaemonStatus) -> bool:
+    """Return whether the default is a fallback that gets its memory at the next request. Until
+    then the target that it replaces stays open, in case the missing device returns."""
+    models, default = {one.name: one for one in status.models}, status.agent.default_model
+    fallback = models.get(default)
+    if fallback is None or fallback.missing_bytes or not fallback.devices:
+        return False
+    replaced = {
+        name
         for alias in status.fallbacks
-    )
-    return replaces_it and any(
-        one.name == default and one.state == "closed" and one.devices and not one.missing_bytes
-        for one in status.models
-    )
+        if alias.answering == default
+        for name in alias.targets[: alias.targets.index(default)]
+        if name in models and models[name].state != "closed"
+    }
+    if fallback.state == "closed":
+        return status.model_name in replaced
+    return bool(replaced and status.model_name == default and status.node.routes.missing_bytes)
 
 
 def _can_answer(status: DaemonStatus) -> bool:

@@ -35,6 +35,7 @@ BROKER = {"host": "hub", "port": 1, "external": True, "up": False, "trouble": "N
 HOUSE = {"name": "me--house", "label": "me/house", "targets": ["big", "tiny"], "answering": "tiny"}
 BIG = {"name": "big", "kind": "chat", "default": False, "devices": []}
 SMALL = BIG | {"name": "small", "state": "closed", "devices": [GARAGE["node"]]}
+TINY = SMALL | {"name": "tiny", "state": "open"}
 TAKING_TURNS = UNPLUGGED | SHORT | {
     "fallbacks": [HOUSE | {"targets": ["tiny", "small"], "answering": "small"}],
     "agent.default_model": "small",
@@ -172,12 +173,17 @@ SITUATIONS = {
         "",
     ),
     "the fallback waits for a request": (
-        TAKING_TURNS | {"models": [SMALL]},
+        TAKING_TURNS | {"models": [SMALL, TINY]},
         f"degraded: {AWAY}. me/house falls back from tiny to small.",
         "",
     ),
+    "the fallback is open, and waits for memory": (
+        UNPLUGGED | SHORT | {"fallbacks": [HOUSE], "models": [TINY, TINY | {"name": "big"}]},
+        f"degraded: {AWAY}. me/house falls back from big to tiny.",
+        "",
+    ),
     "the fallback does not fit either": (
-        TAKING_TURNS | {"models": [SMALL | {"missing_bytes": 1}]},
+        TAKING_TURNS | {"models": [SMALL | {"missing_bytes": 1}, TINY]},
         f"unavailable: {AWAY}, and the rest cannot answer.",
         "",
     ),
