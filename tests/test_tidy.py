@@ -42,6 +42,7 @@ VOCABULARY = (
     "routes",
     "events",
     "records",
+    "messages",
     "rollout",
     "copying",
     "facts",

@@ -13,8 +13,9 @@ from coeld.sizing.lot_sets import LotForm
 from coeld.wire.deaths import Death
 from coeld.wire.demand import Install, Installed
 from coeld.wire.health import RelapseCause, RelapseRecord
+from coeld.wire.messages import Message
 from coeld.wire.pruning import PruningState
-from coeld.wire.records import MeasuredLink, Message, NameClaim, TableHolding
+from coeld.wire.records import MeasuredLink, NameClaim, TableHolding
 from coeld.wire.rollout import RolloutProgress
 from coeld.wire.routes import RouteTable
 

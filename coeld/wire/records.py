@@ -1,33 +1,23 @@
-"""The gossip protocol: a device's record, and the three kinds of message that carry it over MQTT.
+"""Defines the record that each device gossips about itself; coeld.wire.messages carries it.
 
 A `DeviceRecord` is everything that one device advertises, with a `ModelRecord` for each of its
 slots. Only that device writes it, and versions it by (incarnation, seq), so merging keeps the
 newest and the order of arrival does not matter.
 
-A `Beat` is a heartbeat of constant size: one fingerprint stands for all that its sender knows, and
-recent changes are piggybacked. A device that sees another fingerprint sends a `SyncRequest` with
-checksums of the parts of its view; the answer is a beat that lists the devices in the parts that
-differ. A `Delta` carries whole records.
-
-The first byte of a message is the protocol version, and the rest is MessagePack. Structs travel as
-arrays of their fields. A new field goes to the end of its struct, has a default, and needs no new
-version: records are forwarded as the bytes that arrived, so an older device passes it on. Tuples
-and enumerations cannot be extended. Every version must keep the fields of `Envelope` and the first
-four of `DeviceRecord`, so that a device can name a peer of another version.
-
-`decode` validates everything: types and bounds by the annotations, the rest in `_check…`.
+Structs travel as arrays of their fields. A new field goes to the end of its struct, has a default,
+and needs no new version: records are forwarded as the bytes that arrived, so an older device passes
+it on. Tuples and enumerations cannot be extended. Every version must keep the first four fields of
+`DeviceRecord`, so that a device can name a peer of another version.
 """
 
-from collections.abc import Callable, Sequence
 from enum import IntEnum
 from functools import cached_property
 from itertools import pairwise
 from typing import Annotated, Final, NamedTuple
 
 import msgspec
-from msgspec import Meta, Raw, Struct
+from msgspec import Meta, Struct
 
-from coeld.errors import FrameError
 from coeld.ids import NodeId
 from coeld.sizing.context import SpillFault
 from coeld.sizing.facts import FULL_PACE, UNSHARED, CoreShare, GpuOffer, Pace
@@ -58,15 +48,6 @@ LEVEL: Final = 1
 """Counts the compatible changes of behaviour that other members must know of. 0.5.0 has level 0.
 From level 1, a device takes part in rounds of up to 64 devices, and prices layouts for them."""
 
-MESSAGE_BYTES_MAX: Final = 256 * 1024
-"""External brokers may refuse larger messages."""
-ENTRIES_MAX: Final = 1024
-"""One message lists at most so many devices, which is half of the membership table."""
-WANTED_MAX: Final = 256
-"""One message asks for at most so many records, and brings at most RECORDS_MAX."""
-RECORDS_MAX: Final = 64
-PARTS_MAX: Final = 256
-"""A view is compared in at most so many parts, selected by the first byte of a device's id."""
 LAYOUT_BYTES_MAX: Final = 8192
 """This bounds one compressed layout."""
 LINKS_MAX: Final = 64
@@ -89,7 +70,6 @@ NAME_CHARS_MAX: Final = 64
 Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 Fingerprint = Annotated[str, Meta(pattern=r"^(?:[0-9a-f]{16})?\Z")]
 Percent = Annotated[int, Meta(ge=0, le=100)]
-Sum = Annotated[int, Meta(ge=0, lt=2**32)]
 Lots = Annotated[bytes, Meta(max_length=MODEL_LOTS_MAX // 8)]
 """This encodes a set of lots; see coeld.sizing.lot_sets."""
 Bid = Annotated[bytes, Meta(max_length=LAYOUT_BYTES_MAX)]
@@ -381,63 +361,8 @@ class MemberEntry(NamedTuple):
     """This device suspects it from its own observation. It is set only with SUSPECT."""
 
 
-Entries = Annotated[tuple[MemberEntry, ...], Meta(max_length=ENTRIES_MAX)]
-
-
-class Envelope(Struct, frozen=True, array_like=True):
-    """Every message begins with its kind and these fields. A kind (`tag`) is never reused."""
-
-    swarm: Name
-    sender: Node
-    incarnation: Counter
-
-
-class Beat(Envelope, frozen=True, array_like=True, tag=3):
-    """Goes to all listeners at every heartbeat, and earlier when there are changes to spread."""
-
-    seq: Counter
-    heartbeat: Counter
-    view: Fingerprint
-    """It is equal on devices that know the same."""
-    news: Entries = ()
-
-
-class SyncRequest(Envelope, frozen=True, array_like=True, tag=4):
-    """Asks one device which parts of the two views differ, and for some records."""
-
-    sums: Annotated[tuple[Sum, ...], Meta(max_length=PARTS_MAX)] = ()
-    """Each of the 1, 2, 4 … PARTS_MAX parts of the sender's view has one; none asks nothing."""
-    wanted: Annotated[tuple[Node, ...], Meta(max_length=WANTED_MAX)] = ()
-
-
-class Delta(Envelope, frozen=True, array_like=True, tag=2):
-    """Carries the sender's own record when it has changed, or the records that were asked for."""
-
-    records: tuple[DeviceRecord, ...]
-
-
-class _Parcel(Envelope, frozen=True, array_like=True, tag=2):
-    """Carries a delta's records as bytes, so that unknown fields are forwarded."""
-
-    records: Annotated[tuple[Raw, ...], Meta(max_length=RECORDS_MAX)]
-
-
-Message = Beat | SyncRequest | Delta
-
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(Beat | SyncRequest | _Parcel).decode
 _decode_record: Final = msgspec.msgpack.Decoder(DeviceRecord).decode
-
-
-def encode(message: Message) -> bytes:
-    """Encode a message. The caller splits deltas so that each fits into MESSAGE_BYTES_MAX."""
-    wire: Struct = message
-    if isinstance(message, Delta):
-        records = tuple(Raw(record.data) for record in message.records)
-        wire = _Parcel(message.swarm, message.sender, message.incarnation, records)
-    data = bytes((VERSION,)) + _encode(wire)
-    assert len(data) <= MESSAGE_BYTES_MAX, f"{len(data)} bytes: the sender must split its deltas"
-    return data
 
 
 def read_record(data: bytes) -> DeviceRecord:
@@ -448,54 +373,14 @@ def read_record(data: bytes) -> DeviceRecord:
     return record
 
 
-def decode(data: bytes, read: Callable[[bytes], DeviceRecord] = read_record) -> Message:
-    """Decode and validate a message. Raises FrameError, and nothing else, if it is malformed."""
-    if len(data) > MESSAGE_BYTES_MAX:
-        raise FrameError(f"control message of {len(data)} bytes, allowed are {MESSAGE_BYTES_MAX}")
-    if data[:1] != bytes((VERSION,)):
-        raise FrameError(f"not a control message of version {VERSION}: update the older device")
-    try:
-        wire = _decode(memoryview(data)[1:])
-        message = _delta(wire, read) if isinstance(wire, _Parcel) else wire
-        _check(message)
-    except (ValueError, RecursionError) as exc:
-        raise FrameError(f"malformed control message ({exc}): ignored") from exc
-    return message
-
-
-def _delta(wire: _Parcel, read: Callable[[bytes], DeviceRecord]) -> Delta:
-    records = tuple(read(bytes(raw)) for raw in wire.records)
-    return Delta(wire.swarm, wire.sender, wire.incarnation, records)
-
-
-# ---- checks beyond types and bounds --------------------------------------------------------
-
-
-def _check(message: Message) -> None:
-    _require(message.swarm.isprintable(), "the swarm's name is not printable")
-    match message:
-        case Beat(news=news):
-            _distinct([entry.node for entry in news])
-            accused = all(entry.status == SUSPECT for entry in news if entry.accuser)
-            _require(accused, "an accuser of a device that is not suspected")
-        case SyncRequest():
-            _distinct(message.wanted)
-            parts = len(message.sums)
-            _require(not parts & (parts - 1), "sums of parts that are no power of two")
-
-
 def _check_record(record: DeviceRecord) -> None:
-    _require(is_plain(record.name), "a name is not printable")
-    _require(is_plain(record.damaged_file), "a path is not printable")
-    _require(all(a.node < b.node for a, b in pairwise(record.links)), "links are not ascending")
-    _require(0 <= record.cores.percent <= 100, "a share of cores above all")
-    _require(all(link.rtt_us <= link.rtt_p99_us for link in record.links), "a percentile too low")
+    require(is_plain(record.name), "a name is not printable")
+    require(is_plain(record.damaged_file), "a path is not printable")
+    require(all(a.node < b.node for a, b in pairwise(record.links)), "links are not ascending")
+    require(0 <= record.cores.percent <= 100, "a share of cores above all")
+    require(all(link.rtt_us <= link.rtt_p99_us for link in record.links), "a percentile too low")
 
 
-def _require(valid: bool, fault: str) -> None:
+def require(valid: bool, fault: str) -> None:
     if not valid:
         raise ValueError(fault)
-
-
-def _distinct(nodes: Sequence[NodeId]) -> None:
-    _require(len(set(nodes)) == len(nodes), "a device is named twice")

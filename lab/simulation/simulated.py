@@ -30,7 +30,8 @@ from coeld.swarm.sim.device import Spec
 from coeld.swarm.sim.world import MODEL
 from coeld.swarm.sim.world import World as PlainWorld
 from coeld.wire.layout import Layout, shares
-from coeld.wire.records import Message, decode, encode, read_record
+from coeld.wire.messages import Message, decode, encode
+from coeld.wire.records import read_record
 from coeld.wire.rollout import RolloutProgress
 
 OPEN_S = 0.3

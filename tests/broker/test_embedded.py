@@ -17,7 +17,8 @@ from coeld.agent.bus.topics import Topics
 from coeld.errors import StartError
 from coeld.ids import NodeId
 from coeld.swarm.events import MessageReceived
-from coeld.wire.records import MESSAGE_BYTES_MAX, VERSION, Delta, DeviceRecord, encode
+from coeld.wire.messages import MESSAGE_BYTES_MAX, Delta, encode
+from coeld.wire.records import VERSION, DeviceRecord
 from coeld.wire.status_network import IncompatibleDevice
 from lab.sizes import sized
 from lab.waiting import until_async

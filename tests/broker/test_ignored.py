@@ -12,7 +12,8 @@ from coeld.ids import NodeId
 from coeld.settings.config import parse
 from coeld.settings.network import split_address
 from coeld.settings.toml_text import Override
-from coeld.wire.records import Delta, DeviceRecord, decode, encode
+from coeld.wire.messages import Delta, decode, encode
+from coeld.wire.records import DeviceRecord
 from tests.fakes.bus import WAIT_S, Station
 from tests.harness.swarm_status import judged, member, swarm
 

@@ -29,8 +29,13 @@ from coeld.wire import health, layout, records
 from coeld.wire.shared_table import TABLE_BYTES_MAX, SharedTable, TableMessage
 from tests.compatibility.outline import Growth, Outline, outline
 
+try:
+    from coeld.wire import messages
+except ImportError:  # the baseline
+    messages = records
+
 TYPES = {
-    "gossip": records.Message,
+    "gossip": messages.Message,
     "last will": topics.Card,
     "greeting": Greeting,
     "layout": layout.Layout,
@@ -73,7 +78,7 @@ def constants() -> dict[str, str]:
     """Return the values that both ends must agree on. Later releases may add names."""
     swarm = topics.Topics("SWARM")
     groups: dict[str, dict[str, Any]] = {
-        "gossip": _named(records, "VERSION MESSAGE_BYTES_MAX RECORDS_MAX"),
+        "gossip": _named(messages, "VERSION MESSAGE_BYTES_MAX RECORDS_MAX"),
         "layout": _named(layout, "ENCODED_BYTES_MAX"),
         "engine": _named(frames, "VERSION NUMERICS MAGIC TEXT_BYTES_MAX REPLY_BYTES_MAX")
         | _named(frames, "CONTROL_BYTES_MAX")

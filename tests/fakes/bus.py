@@ -10,7 +10,7 @@ from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import Broker, NetworkSettings, SwarmSettings
 from coeld.swarm.events import Event, MessageReceived, NeighbourLost
-from coeld.wire.records import Beat
+from coeld.wire.messages import Beat
 from lab.waiting import WAIT_S
 
 

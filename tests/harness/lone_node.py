@@ -22,16 +22,8 @@ from coeld.swarm.events import (
 )
 from coeld.swarm.node import Node, NodeConfig
 from coeld.wire.layout import Block, Layout, Participant
-from coeld.wire.records import (
-    Beat,
-    Delta,
-    DeviceRecord,
-    MemberEntry,
-    Message,
-    ModelRecord,
-    decode,
-    encode,
-)
+from coeld.wire.messages import Beat, Delta, Message, decode, encode
+from coeld.wire.records import DeviceRecord, MemberEntry, ModelRecord
 
 T = TypeVar("T")
 ME, PEER, THIRD = NodeId("a" * 16), NodeId("b" * 16), NodeId("c" * 16)

@@ -10,7 +10,8 @@ from coeld.sizing.facts import NodeConfig
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.members import FailureDetector
 from coeld.wire.copying import updated
-from coeld.wire.records import Beat, Delta, DeviceRecord, MemberEntry, Message, Status
+from coeld.wire.messages import Beat, Delta, Message
+from coeld.wire.records import DeviceRecord, MemberEntry, Status
 from lab.sizes import sized
 
 ME = NodeId("ff" * 8)

@@ -15,8 +15,9 @@ from coeld.swarm.sim import checkers
 from coeld.swarm.sim.world import ENGINE_S, PROBE_S
 from coeld.swarm.snapshot import Swarm
 from coeld.wire.layout import ranks, stages
+from coeld.wire.messages import Delta
 from coeld.wire.offer import Offer
-from coeld.wire.records import Delta, DeviceRecord
+from coeld.wire.records import DeviceRecord
 from lab.simulation.fleets import (
     LINKS,
     WIFI,

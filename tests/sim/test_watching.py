@@ -19,7 +19,7 @@ from coeld.ui.render.gossip import GossipView
 from coeld.ui.render.word_wrap import width
 from coeld.wire.copying import updated
 from coeld.wire.layout import Block, shares
-from coeld.wire.records import Beat, Delta
+from coeld.wire.messages import Beat, Delta
 from coeld.wire.status_auction import AuctionStatus
 from coeld.wire.status_gossip import AnyGossipLine, KnownLine
 from lab.simulation.fleets import WIFI, granite, settle, spec, started, world_of

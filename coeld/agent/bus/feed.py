@@ -17,7 +17,8 @@ from coeld.sizing.lot_sets import from_bytes
 from coeld.swarm.node import Node
 from coeld.swarm.node_status import STATES
 from coeld.wire.layout import Layout, decode_layout
-from coeld.wire.records import Beat, Delta, DeviceRecord, Message, ModelRecord, SyncRequest
+from coeld.wire.messages import Beat, Delta, Message, SyncRequest
+from coeld.wire.records import DeviceRecord, ModelRecord
 from coeld.wire.status_gossip import (
     GossipedBid,
     GossipedLink,

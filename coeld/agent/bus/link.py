@@ -24,7 +24,7 @@ from coeld.agent.bus.topics import Topics, client_id
 from coeld.agent.support.tasks import wait_at_most
 from coeld.ids import NodeId
 from coeld.settings.network import Broker
-from coeld.wire.records import MESSAGE_BYTES_MAX
+from coeld.wire.messages import MESSAGE_BYTES_MAX
 
 KEEP_ALIVE_S: Final = 5
 CONNECT_S: Final = 1.5

@@ -49,7 +49,7 @@ from coeld.swarm.events import BrokersReached, Event, KeyChanging, MessageReceiv
 from coeld.swarm.perception.members import REKEY_S
 from coeld.trust import SEALED
 from coeld.wire.foreign import foreign_sender
-from coeld.wire.records import Message, encode
+from coeld.wire.messages import Message, encode
 from coeld.wire.status_network import BusLinkStatus, BusStatus, OtherSwarm
 
 if TYPE_CHECKING:

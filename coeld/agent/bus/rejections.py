@@ -9,7 +9,8 @@ from coeld.agent.bus.repeats import LOOP_COPIES
 from coeld.errors import FrameError
 from coeld.ids import NodeId
 from coeld.wire.foreign import ForeignSender
-from coeld.wire.records import VERSION, Delta, Message, decode
+from coeld.wire.messages import Delta, Message, decode
+from coeld.wire.records import VERSION
 from coeld.wire.status_network import IncompatibleDevice
 
 WARNING_INTERVAL_S: Final = 60.0

@@ -5,14 +5,8 @@ from collections.abc import Iterable
 from coeld.ids import NodeId
 from coeld.sizing.facts import NodeConfig
 from coeld.wire.demand import STORE_FORMAT_MAX
-from coeld.wire.records import (
-    LEVEL,
-    MESSAGE_BYTES_MAX,
-    NO_MODEL,
-    RECORDS_MAX,
-    DeviceRecord,
-    Release,
-)
+from coeld.wire.messages import MESSAGE_BYTES_MAX, RECORDS_MAX
+from coeld.wire.records import LEVEL, NO_MODEL, DeviceRecord, Release
 from coeld.wire.rollout import RolloutProgress
 
 DELTA_BYTES_MAX = MESSAGE_BYTES_MAX - 1024  # the rest is for the envelope

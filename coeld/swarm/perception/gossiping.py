@@ -25,21 +25,16 @@ from coeld.swarm.perception.members import FailureDetector, Member
 from coeld.swarm.perception.neighbours import NEIGHBOURS_MAX, Address, Links, neighbours_of
 from coeld.swarm.perception.spreading import BeatSchedule, View
 from coeld.wire.copying import updated
+from coeld.wire.messages import ENTRIES_MAX, WANTED_MAX, Beat, Delta, Message, SyncRequest
 from coeld.wire.records import (
     ALIVE,
     COUNTER_MAX,
     DEAD,
-    ENTRIES_MAX,
     LEFT,
     SUSPECT,
-    WANTED_MAX,
-    Beat,
-    Delta,
     DeviceRecord,
     MemberEntry,
-    Message,
     Status,
-    SyncRequest,
 )
 
 ASK_AGAIN_S = 0.25

@@ -20,7 +20,8 @@ from dataclasses import dataclass
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import NodeConfig
-from coeld.wire.records import ALIVE, DEAD, SUSPECT, Beat, DeviceRecord, MemberEntry, Status
+from coeld.wire.messages import Beat
+from coeld.wire.records import ALIVE, DEAD, SUSPECT, DeviceRecord, MemberEntry, Status
 
 MEMBERS_MAX = 2048
 """This is twice the largest simulated swarm; it bounds what forged ids can cost."""

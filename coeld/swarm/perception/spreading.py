@@ -20,7 +20,8 @@ from itertools import islice
 from random import Random
 
 from coeld.ids import NodeId
-from coeld.wire.records import PARTS_MAX, SUSPECT, Status
+from coeld.wire.messages import PARTS_MAX
+from coeld.wire.records import SUSPECT, Status
 
 RELAY_S = 0.2
 """In a burst, beats with updates are at least so far apart."""

@@ -13,7 +13,8 @@ from coeld.ids import NodeId
 from coeld.swarm.events import Effect, Event, MessageReceived, Publish
 from coeld.swarm.sim.device import SimDevice
 from coeld.swarm.sim.world import World
-from coeld.wire.records import Beat, Delta, Status
+from coeld.wire.messages import Beat, Delta
+from coeld.wire.records import Status
 
 EXCUSED_S = 15.0
 """After a partition verdicts from before it are still on their way."""

@@ -39,7 +39,8 @@ from coeld.swarm.events import (
 )
 from coeld.swarm.node import Node, NodeConfig
 from coeld.swarm.sim.device import SimDevice, SimNetwork, SimStalls, Spec
-from coeld.wire.records import LINKS_MAX, Delta, MeasuredLink, Message, encode
+from coeld.wire.messages import Delta, Message, encode
+from coeld.wire.records import LINKS_MAX, MeasuredLink
 
 MODEL = ModelDemand(ModelHash("5e" * 32), "simulated", 30, 8, 350_000, 30_000_000)
 LINK_S = 0.005

@@ -21,22 +21,17 @@ from coeld.sizing.facts import CoreShare
 from coeld.swarm.events import SwapRoutes, Tick
 from coeld.swarm.perception.flooding import MESSAGES_MAX
 from coeld.swarm.perception.members import MEMBERS_MAX
+from coeld.wire.messages import Beat, Delta, Message, SyncRequest, decode, encode
 from coeld.wire.records import (
     COUNTER_MAX,
     CUT_US_MAX,
     MB_PER_S_MAX,
     RTT_US_MAX,
-    Beat,
-    Delta,
     DeviceRecord,
     MeasuredLink,
     MemberEntry,
-    Message,
     ModelRecord,
     Status,
-    SyncRequest,
-    decode,
-    encode,
 )
 from coeld.wire.status_node import NodeStatus
 from coeld.wire.workload import (

@@ -29,13 +29,8 @@ from coeld.swarm.events import (
     SwapRoutes,
     Tick,
 )
-from coeld.wire.records import (
-    Beat,
-    Delta,
-    MemberEntry,
-    Status,
-    SyncRequest,
-)
+from coeld.wire.messages import Beat, Delta, SyncRequest
+from coeld.wire.records import MemberEntry, Status
 from tests.harness.lone_node import BIG, DEMAND, ME, PEER, THIRD, Bench, bid_of, of, peer
 
 

@@ -13,25 +13,19 @@ from coeld.sizing.facts import CoreShare
 from coeld.sizing.lot_sets import MODEL_LOTS_MAX
 from coeld.swarm.perception.gossip import parcels
 from coeld.wire.foreign import foreign_sender
+from coeld.wire.messages import MESSAGE_BYTES_MAX, Beat, Delta, Message, SyncRequest, decode, encode
 from coeld.wire.records import (
     LAYOUT_BYTES_MAX,
     LINKS_MAX,
     MB_PER_S_MAX,
-    MESSAGE_BYTES_MAX,
     RTT_US_MAX,
     VERSION,
-    Beat,
-    Delta,
     DeviceRecord,
     MeasuredLink,
     MemberEntry,
-    Message,
     ModelRecord,
     Release,
     Status,
-    SyncRequest,
-    decode,
-    encode,
     read_record,
 )
 from coeld.wire.rollout import RolloutPhase, RolloutProgress, Versions
