@@ -2,8 +2,9 @@
 
 import pytest
 
-from coeld.swarm.events import BeginTest, Tick
+from coeld.swarm.events import BeginTest, EngineStopped, Tick
 from coeld.swarm.sim.device import Spec
+from coeld.wire.deaths import WorkItem
 from coeld.wire.health import HealthTable, RelapseCause, RelapseRecord
 from lab.simulation.simulated import World
 
@@ -33,3 +34,21 @@ def test_speed_is_no_reason_to_test_a_miscomputing_device_early(other, cause, is
     world.feed(desktop, Tick())
     world.run(50)
     assert any(tests) == is_tested
+    assert desktop.id in desktop.node.health.excluded_coordinators()
+
+
+def test_the_log_names_each_bar_once() -> None:
+    world = World(0, [DESKTOP, FAST_BOARD])
+    world.start_all()
+    world.run(10)
+    desktop = world.device(0)
+    desktop.node.relapses.restore(RelapseRecord(1, "died"), 0.0)
+    for number, wait_s in enumerate((1, 60, 1), 1):  # the second death falls into the first bar
+        work = (WorkItem(number, 1, 0, 1, in_pass=True),)
+        world.feed(desktop, EngineStopped(RelapseCause.DIED, work))
+        world.run(wait_s)
+    lines = [text for _at, _node, text in world.reports if "this device keeps failing" in text]
+    assert [line.partition(": ")[2] for line in lines] == [
+        "next test within 1 min",
+        "next test within 4 min",
+    ]
