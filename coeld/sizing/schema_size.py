@@ -2,7 +2,7 @@
 
 from coeld.sizing import constraint_limits as limits
 from coeld.sizing.regex_size import RegexCounter
-from coeld.sizing.subschemas import Schema, is_merged, list_at, map_at, subschemas_of
+from coeld.sizing.subschemas import BRANCHES, Schema, is_merged, list_at, map_at, subschemas_of
 from coeld.wire.nesting import values_by_depth
 
 
@@ -55,4 +55,6 @@ def _own_elements(schema: Schema) -> int:
     if is_closed and 1 in (schema.get("minProperties"), schema.get("maxProperties")):
         names *= 1 + 3 * (names - len(required))  # it is copied for each optional property
     constants = (values_by_depth(schema[key]) for key in ("enum", "const") if key in schema)
-    return 1 + names + sum(map(sum, constants))
+    listed = (one for key in (*BRANCHES, "prefixItems") for one in list_at(schema, key))
+    booleans = sum(isinstance(one, bool) for one in listed)
+    return 1 + names + booleans + sum(map(sum, constants))

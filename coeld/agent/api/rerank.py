@@ -13,6 +13,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from coeld.agent.api.answering import Answering, RequestContext
+from coeld.agent.api.large_bodies import parse_body
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
 from coeld.agent.api.openai.request import read
 from coeld.agent.catalogue.models import Models
@@ -51,7 +52,7 @@ def routes(models: Models, queue: RequestQueue, answering: Answering) -> list[Ro
 async def _rerank(
     models: Models, queue: RequestQueue, body: bytes, context: RequestContext
 ) -> Response:
-    params = read(body, RerankBody)
+    params = await parse_body(len(body), read, body, RerankBody)
     texts = _texts(params)
     model = await models.find_for("reranker", params.model)
     keep_s = keep_alive_s(params.keep_alive)

@@ -19,6 +19,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from coeld.agent.api.answering import Answering, RequestContext, body_of, context_of
+from coeld.agent.api.large_bodies import parse_body
 from coeld.agent.api.openai.request import json_object, read
 from coeld.agent.api.openai.responses import Responses, references
 from coeld.agent.api.openai.responses_answer import response_id
@@ -63,8 +64,10 @@ class StoredResponses:
         ]
 
     async def _exchange(self, body: bytes, context: RequestContext) -> Responses:
-        fields, fetched = json_object(body), Excerpt()
-        previous, items = references(fields)
+        fields, fetched = await parse_body(len(body), json_object, body), Excerpt()
+        previous, items = await parse_body(len(body), references, fields)
+        if not (previous or items):  # nothing stored is read
+            return await parse_body(len(body), Responses, self._conversations, fields)
         queries = defaultdict[str, ExcerptQuery](lambda: ExcerptQuery(self._me, context.tenant))
         if previous:
             queries[self._holder(previous)].conversation = previous

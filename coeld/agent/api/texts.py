@@ -18,6 +18,7 @@ from starlette.responses import JSONResponse, Response
 from coeld.agent.api.alias_defaults import with_defaults
 from coeld.agent.api.answering import Answering, RequestContext, for_model
 from coeld.agent.api.anthropic import request as anthropic
+from coeld.agent.api.large_bodies import parse_body
 from coeld.agent.api.ollama.chat import Options
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
 from coeld.agent.api.openai.request import parse, read, typed
@@ -109,7 +110,7 @@ class Texts:
         return model, found
 
     async def _openai_embed(self, body: bytes, context: RequestContext) -> Response:
-        params = read(body, EmbedBody)
+        params = await parse_body(len(body), read, body, EmbedBody)
         model, found = await self._embed(params, context)
         as_text = params.encoding_format == "base64"
         data = [
@@ -120,7 +121,7 @@ class Texts:
         return _embedded(model, found, object="list", data=data, model=model.name, usage=usage)
 
     async def _ollama_embed(self, body: bytes, context: RequestContext) -> Response:
-        params = read(body, EmbedBody)
+        params = await parse_body(len(body), read, body, EmbedBody)
         if not (params.input or params.prompt):  # as in Ollama, this opens or closes the model
             model = await self._models.find_for("embedding", params.model)
             self._answering.names.add(params.model, model)
@@ -138,12 +139,14 @@ class Texts:
         return _embedded(model, found, model=name, embeddings=vectors, prompt_eval_count=count)
 
     async def _tokenize(self, body: bytes, context: RequestContext) -> Response:
-        fields, texts = split_texts(body)
+        fields, texts = await parse_body(len(body), split_texts, body)
         params = typed(fields, TokenBody)
         model = await self._models.find_chat(params.model)
         context_tokens = self._models.context_tokens(model)
         defaults = self._models.defaults(params.model, model)
-        ask, add_special = _to_tokenize(params, fields, texts, defaults)
+        ask, add_special = await parse_body(
+            len(body), _to_tokenize, params, fields, texts, defaults
+        )
         if isinstance(ask, GenerationRequest):
             ask = msgspec.structs.replace(ask, tenant=context.tenant)
         tokens, plain = TokenList(), not params.parse_special
@@ -158,7 +161,7 @@ class Texts:
         return tokens.response(context_tokens)
 
     async def _detokenize(self, body: bytes, context: RequestContext) -> Response:
-        params = read(body, TokenBody)
+        params = await parse_body(len(body), read, body, TokenBody)
         model = await self._models.find_chat(params.model)
         await context.reserve_answer(cost_bytes(TOKEN_CHARS * len(params.tokens)), True)
         async with self._queue.using(model.name) as client:
@@ -166,7 +169,7 @@ class Texts:
         return _json({"prompt": text, "content": text})
 
     async def _count_tokens(self, body: bytes, context: RequestContext) -> Response:
-        asked = anthropic.parse(body)
+        asked = await parse_body(len(body), anthropic.parse, body)
         model = await self._models.find_chat(asked.model)
         ask = for_model(asked, model, self._models, context)[0]
         async with (

@@ -10,6 +10,7 @@ from starlette.routing import Route
 from coeld.agent.api.answering import Answering, RequestContext, for_model
 from coeld.agent.api.exchange import Exchange
 from coeld.agent.api.failures import as_llamacpp, failure
+from coeld.agent.api.large_bodies import parse_body
 from coeld.agent.api.llamacpp.answer import NativeCompletion
 from coeld.agent.api.llamacpp.combined import CombinedCompletion
 from coeld.agent.api.llamacpp.props import Props
@@ -62,7 +63,7 @@ class NativeApi:
     async def _apply_template(self, body: bytes, context: RequestContext) -> Response:
         """As in llama.cpp, a final assistant message is continued unless the request says how the
         prompt ends."""
-        fields = json_object(body)
+        fields = await parse_body(len(body), json_object, body)
         opens: Any = fields.get("add_generation_prompt")
         messages = fields.get("messages")
         last = messages[-1] if isinstance(messages, list) and messages else None
@@ -71,7 +72,8 @@ class NativeApi:
             fields["continue_final_message"] = True
         if opens is False:
             del fields["add_generation_prompt"]
-        asked = parse("chat", fields).amended(add_generation_prompt=opens is not False)
+        asked = await parse_body(len(body), parse, "chat", fields)
+        asked = asked.amended(add_generation_prompt=opens is not False)
         asked = asked.overriding(continue_final_message=opens is False)
         model = await self._models.find_chat(asked.model)
         ask = for_model(asked, model, self._models, context)[0]

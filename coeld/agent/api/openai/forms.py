@@ -12,10 +12,12 @@ from msgspec import Meta, Struct
 from coeld.agent.api.openai.budgets import BUDGET_FIELDS, Budget, BudgetMessage, first_budget
 from coeld.agent.api.openai.nulls import Fields, Schema
 from coeld.errors import BadRequest
+from coeld.sizing.constraint_limits import SYMBOLS
 from coeld.wire.requests import Effort, OutputFormat, Tool
 
 NAME_CHARS: Final = r"\A[\w.:/-]{1,128}\Z"
 ToolName = Annotated[str, Meta(pattern=NAME_CHARS)]
+Choices = Annotated[list[str], Meta(max_length=SYMBOLS.most)]
 
 
 class Function(Struct):
@@ -78,7 +80,7 @@ class Structured(Struct):
 
     json: Schema | str | None = None
     regex: str | None = None
-    choice: list[str] | None = None
+    choice: Choices | None = None
     grammar: str | None = None
     json_object: bool | None = None
 
@@ -93,7 +95,7 @@ class FormatFields(Struct, kw_only=True):
     regex: str | None = None
     guided_json: Schema | str | None = None
     guided_regex: str | None = None
-    guided_choice: list[str] | None = None
+    guided_choice: Choices | None = None
     guided_grammar: str | None = None
 
 

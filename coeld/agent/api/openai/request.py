@@ -11,7 +11,7 @@ import contextlib
 import json
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
@@ -44,6 +44,7 @@ ANSWERS_MAX: Final = 128
 """One request may ask for this many."""
 STOPS_MAX: Final = 1024
 MESSAGES_MAX: Final = 4096
+DOCUMENTS_MAX: Final = 1 << 15
 DROPPED_TOGETHER: Final = 512
 """Surplus messages are dropped in such steps, so that a growing chat keeps its cached prefix."""
 HOSTED_OMITTED: Final = "[Omitted from this conversation: %s.]"
@@ -142,7 +143,9 @@ class ChatBody(OpenAiBody, kw_only=True):
     """Holds a request to /v1/chat/completions."""
 
     messages: Annotated[list[ChatMessage], Meta(min_length=1)]
-    documents: list[str | Fields] = field(default_factory=list)
+    documents: Annotated[list[str | Fields], Meta(max_length=DOCUMENTS_MAX)] = field(
+        default_factory=list
+    )
     continue_final_message: bool = False
     add_generation_prompt: bool = True
     truncate: bool | None = None
@@ -221,9 +224,7 @@ def parse(kind: Kind, body: bytes | dict[str, Any], ignored: Iterable[str] = ())
         if (budget := first_budget(params.x_coeld.reasoning_budget_tokens)) is not None:
             sources[0]["reasoning_budget_tokens"] = budget
     reported = report(ignored)
-    form = form_of(params, loads) if value.keys() & FORMAT_FIELDS else None
-    if params.n * len(sources) > ANSWERS_MAX:
-        raise BadRequest(f"n: at most {ANSWERS_MAX} answers in all.", "n")
+    form = form_of(params, _loader()) if value.keys() & FORMAT_FIELDS else None
     common = biases_of(params.logit_bias)
     common |= {"form": form, "ignored_fields": reported}
     asks = tuple(
@@ -303,7 +304,7 @@ def _chat(params: ChatBody) -> dict[str, Any]:
         refuse_unsupported(given, {"add_generation_prompt": (True,)})
     documents = ({"text": one} if isinstance(one, str) else one for one in params.documents)
     truncate = params.x_coeld.truncate_ahead or params.truncate
-    messages, images = conversation(params.messages, loads)
+    messages, images = conversation(params.messages, _loader())
     kept = _newest(messages) if truncate else messages
     if len(kept) > MESSAGES_MAX:
         text = f"messages: there are {len(messages)}, and the limit is {MESSAGES_MAX}. Send fewer."
@@ -344,6 +345,9 @@ def _newest(messages: tuple[Message, ...]) -> tuple[Message, ...]:
 def _texts(params: CompletionBody) -> list[dict[str, Any]]:
     """Return the prompts that are to be continued."""
     prompts = [params.prompt] if isinstance(params.prompt, str) else params.prompt
+    are_tokens = all(isinstance(one, int) for one in prompts)
+    if not are_tokens and params.n * len(prompts) > ANSWERS_MAX:
+        raise BadRequest(f"n: at most {ANSWERS_MAX} answers in all.", "n")
     if params.max_tokens == 0 and not params.echo:
         raise BadRequest("max_tokens: 0 is only allowed with echo: true.", "max_tokens")
     if params.suffix:
@@ -352,7 +356,7 @@ def _texts(params: CompletionBody) -> list[dict[str, Any]]:
         if not all(isinstance(one, str) for one in prompts):
             raise BadRequest("suffix: the prompt must be text, not tokens.", "suffix")
         return [{"prompt": one, "suffix": params.suffix} for one in prompts]
-    if all(isinstance(one, int) for one in prompts):
+    if are_tokens:
         return [{"prompt": tuple(prompts)}]
     return [{"prompt": _prompt(one)} for one in prompts]
 
@@ -404,7 +408,8 @@ def read(body: bytes, kind: type[T]) -> T:
 
 def json_object(body: bytes) -> dict[str, Any]:
     """Raises BadRequest."""
-    if _too_many_containers(body):
+    brackets = body.count(b"{") + body.count(b"[")
+    if brackets > CONTAINERS_MAX and _containers(body) > CONTAINERS_MAX:
         raise BadRequest(
             f"The body has more than {CONTAINERS_MAX} JSON objects and arrays. Send fewer "
             f"messages (at most {MESSAGES_MAX}), tools or inputs."
@@ -421,12 +426,24 @@ def json_object(body: bytes) -> dict[str, Any]:
     return value
 
 
-def _too_many_containers(body: bytes) -> bool:
-    if body.count(b"{") + body.count(b"[") <= CONTAINERS_MAX:
-        return False
-    unescaped = body.replace(b"\\\\", b"").replace(b'\\"', b"")
+def _containers(text: bytes) -> int:
+    """Count the objects and arrays of a JSON text, up to one more than CONTAINERS_MAX."""
+    unescaped = text.replace(b"\\\\", b"").replace(b'\\"', b"")
     openings = (found for found in STRING_OR_OPENING.finditer(unescaped) if found.lastindex)
-    return any(islice(openings, CONTAINERS_MAX, None))
+    return sum(1 for _ in islice(openings, CONTAINERS_MAX + 1))
+
+
+def _loader() -> Callable[[str], Any]:
+    """Return a `loads` for JSON within strings. All its texts share the limit of a body."""
+    left = CONTAINERS_MAX
+
+    def load(text: str) -> Any:
+        nonlocal left
+        if left < 0 or (left := left - _containers(text.encode())) < 0:
+            raise ValueError(f"it has more than {CONTAINERS_MAX} objects and arrays")
+        return loads(text)
+
+    return load
 
 
 def loads(text: str | bytes) -> Any:
