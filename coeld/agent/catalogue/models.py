@@ -322,7 +322,7 @@ class Models:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the default model can answer, or is closed until the next request for it. A
+        """Whether the default model can answer, or gets its memory at the next request for it. A
         device without a default is ready if it knows of any model."""
         name, residency = self.default, self._residency
         if name not in residency.models:
@@ -331,7 +331,8 @@ class Models:
             return residency.unloaded == name or any(other != name for other in residency.residents)
         placement = self._node.slots[client.index].placement
         is_covered = placement is not None and not placement.table.missing_bytes
-        return is_covered and client.model is not None and not residency.is_loading(name)
+        is_loaded = is_covered and client.model is not None and not residency.is_loading(name)
+        return is_loaded or residency.is_cramped(name)
 
     @property
     def obstacle(self) -> str:

@@ -115,7 +115,8 @@ class TargetChoice:
             elif self.targets.index(name) < self.targets.index(model.name) and not (
                 refusal.param == "suffix" and model.can_insert
             ):
-                raise BadRequest(f"it is not loaded for a request that {name} has refused.")
+                why = f"it is not loaded for a request that {name} has refused."
+                raise BadRequest(why, refusal.param)
 
     async def _lost(self, name: str) -> None:
         """Return when this model is unusable, and another would be chosen."""

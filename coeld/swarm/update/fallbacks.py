@@ -22,9 +22,9 @@ from coeld.wire.health import FAULTS
 from coeld.wire.records import DeviceRecord
 
 NEVER: Final = float("inf")
-OUTAGE_S: Final = 30.0
-"""A member that has left is expected back for this long. Placement waits as long before it moves
-weights (`GRACE_S` in coeld.swarm.deployment.triggers)."""
+OUTAGE_S: Final = 29.0
+"""A member is expected back for this long after it was found missing, which takes a second or more.
+The shares of memory are then settled before placement's grace period of 30 s ends."""
 
 
 class SpeedEstimate(Protocol):

@@ -221,6 +221,10 @@ class Residency:
         """Whether its requests wait for nothing but its own loading."""
         return name in self._selected and name in self.residents and not self.residents[name].loaded
 
+    def is_cramped(self, name: str) -> bool:
+        """Whether it lacks only memory that other models give up as soon as a request waits."""
+        return name in self._retention.cramped
+
     def is_idle(self, name: str | None) -> bool:
         use = self.uses.get(name or "", Use())
         return self.store is not None and not (use.waiting or use.running)
@@ -290,7 +294,7 @@ class Residency:
             resident = self.residents.get(name)
             if resident is None or not resident.loaded or resident.slot in switching:
                 continue
-            if not use.waiting or self._turn_is_over(name, now) or name in self._retention.cramped:
+            if not use.waiting or self._turn_is_over(name, now) or self.is_cramped(name):
                 continue
             effects += [BeginRequest(request, resident.slot) for request in use.waiting]
             use.running.update(use.waiting)

@@ -73,7 +73,8 @@ class Retention:
             self.kept = set()
 
         present = {record.origin for record in records}
-        earlier = (r for r in self._departed if self.kept and r.origin not in present)
+        is_unsettled = not opened.keys() <= {*selected}
+        earlier = (r for r in self._departed if is_unsettled and r.origin not in present)
         self._departed = [*{r.origin: r for r in (*earlier, *fallbacks.departed)}.values()]
 
     def shares(self, opened: Models, records: Records) -> dict[str, int]:
@@ -127,5 +128,5 @@ def _first(record: DeviceRecord, others: Iterable[DeviceRecord]) -> Records:
 def _lacks_memory(
     model: Installed, records: Records, share_bytes: Callable[[DeviceRecord], int]
 ) -> bool:
-    offers = [updated(record, memory_budget_bytes=share_bytes(record)) for record in records]
+    offers = [updated(r, memory_budget_bytes=share_bytes(r) - model.slack_bytes) for r in records]
     return missing_bytes(model, offers) > 0
