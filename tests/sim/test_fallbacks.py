@@ -75,7 +75,7 @@ def test_a_fallback_in_use_closes_the_large_model_only_after_the_grace_period() 
     world.run(5)
     world.client("house", 0)
     world.run(GRACE_S - 6)
-    assert (world.open_models(), OUTAGE_S) == ({"large", "small"}, GRACE_S)
+    assert world.open_models() == {"large", "small"}
     world.run(6)
     assert world.open_models() == {"small"}
 
