@@ -99,7 +99,10 @@ def test_each_request_gets_the_best_model_that_can_take_it(tmp_path: Path, capsy
         assert [answered_by(board), answered_by(board, model=None)] == ["large"] * 2
         for path, fields in TOO_LONG.items():
             with streaming(board, path, {"model": "house", "stream": True, **fields}) as stream:
-                assert b'"answered_by_model":"small"' in stream.read().replace(b" ", b""), path
+                text = stream.read().replace(b" ", b"")
+            assert b'"answered_by_model":"small"' in text, path
+            assert b'"model":"large"' not in text, path
+        assert board.request("GET", "/v1/models")[1]["data"][0]["id"] == "house"
         status, reply = board.request(
             "POST", "/v1/chat/completions", HELLO | {"messages": LONG * 9}
         )
@@ -111,13 +114,14 @@ def test_each_request_gets_the_best_model_that_can_take_it(tmp_path: Path, capsy
             board.wait(lambda status: [each["model"] for each in status["requests"]] == ["large"])
             desktop.kill()
             assert reply.result() == "small"
-        status = board.wait(lambda status: states(status)["large"] == "closed")
+        status = board.wait(lambda status: "cannot serve" in status["verdict"]["summary"])
         assert (
             "cannot serve large. house falls back from large to small."
             in status["verdict"]["summary"]
         )
         assert "small still answers" in status["verdict"]["advice"]
-        assert board.request("POST", "/v1/chat/completions", HELLO | {"model": "large"})[0] == 503
+        status, reply = board.request("POST", "/v1/chat/completions", HELLO | {"model": "large"})
+        assert (status, "are missing without desktop" in reply["error"]["message"]) == (503, True)
         assert board.request("POST", "/v1/embeddings", {"model": "house", "input": "a"})[0] == 503
         for command in ["status"], ["model", "list"]:
             coeld(*command, "--config", board.config)
@@ -135,6 +139,26 @@ def test_each_request_gets_the_best_model_that_can_take_it(tmp_path: Path, capsy
         board.wait(lambda _: answered_by(board) == "large")
         desktop.terminate(signal.SIGTERM)
         board.wait(lambda _: answered_by(board) == "small" and not desktop.up)
+
+
+@pytest.mark.slow
+def test_a_store_full_of_spare_copies_makes_room_for_a_new_fallback(tmp_path: Path) -> None:
+    store, own = Store(tmp_path / "store"), Store(tmp_path / "empty")
+    sizes = {"large": {"width": 16384}, "small": {"width": 2048}, "wide": {"width": 32768}}
+    for name, size in sizes.items():
+        import_file(store, write_tiny_llama(tmp_path / f"{name}.gguf", **size), name)
+    disk_mb = sum(blob.bytes for blob in store.manifest("large").blobs()) * 3 // 4 // 10**6
+    small = {"memory": {"budget_mb": 2, "offload": False}, "device": {"disk_mb": disk_mb}}
+    small["network"] = {"host": "127.0.0.2"}  # devices at one address may share their store
+    import_file(store, write_tiny_llama(tmp_path / "tiny.gguf"), "tiny")
+    with house(tmp_path, store, ("large", "tiny"), small, {"memory": {"budget_mb": 100}}) as pair:
+        board, blobs = pair[0], store.manifest("small").blobs()
+        board.wait(lambda _: disk_mb * 10**6 - own.used_bytes() < sum(b.bytes for b in blobs))
+        options = "--fallback=small", "--fallback=wide", "--config", board.config
+        coeld("model", "cp", "large", "house", *options)
+        board.wait(lambda _: all(map(own.has, blobs)))
+        board.wait(lambda status: status["fallbacks"][0]["not_stored"].keys() == {"wide"})
+        assert own.used_bytes() <= disk_mb * 10**6
 
 
 @pytest.mark.slow
