@@ -24,6 +24,7 @@ from starlette.routing import Route
 from coeld.agent.api.alias_defaults import with_defaults
 from coeld.agent.api.answer_size import AnswerSize
 from coeld.agent.api.exchange import Exchange
+from coeld.agent.api.large_bodies import parse_body
 from coeld.agent.api.names_in_use import NamesInUse
 from coeld.agent.api.openai.attachments import ATTACHMENTS_MAX
 from coeld.agent.api.openai.request import ParsedBody
@@ -86,7 +87,7 @@ class Answering:
         """Make a route that generates answers; `kind` makes an exchange from a body."""
 
         async def make(body: bytes, _: RequestContext) -> Exchange:
-            return kind(body)
+            return await parse_body(len(body), kind, body)
 
         return self.at_async(path, make)
 
