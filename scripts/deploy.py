@@ -1,145 +1,36 @@
 """Installs coeld's service on several machines over SSH, and joins them into one swarm.
 
 Run again, it upgrades: it stages the new version beside the old one on all machines, switches them
-together, checks that the swarm answers, and goes back if it does not.
+one at a time if the versions can work together, and goes back if the swarm stops answering.
 """
 
-# This runs on the owner's computer, which may have only Python 3.9 and no packages.
+# This file and its imports run on the owner's computer, which may have only Python 3.9 and no
+# packages.
 from __future__ import annotations
 
 import argparse
 import base64
-import getpass
 import gzip
 import io
 import json
 import re
-import shlex
 import subprocess
 import sys
 import tarfile
 import tempfile
-import time
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NoReturn
+
+from deploy_ssh import DeployError, Host, confirm, names, on_all, wait_for
+from deploy_upgrade import upgrade
 
 ROOT = Path(__file__).resolve().parents[1]
-STEPS = Path(__file__).with_name("deploy_host.py").read_text("utf-8")
 KEEP_CUDA = ROOT / "coeld/ui/service/cuda_build.py"
 SOURCES = ("coeld/**/*", "scripts/version.py", "pyproject.toml", "setup.py", "README.md", "LICENSE")
 """A wheel is built from these files."""
 LINKS = {"coeld/catalogue": "models", "coeld/systemd": "systemd"}
 """Some programs unpack these symbolic links as text files."""
-RUN_STEP = "import json, sys; REQUEST = json.load(sys.stdin); exec(REQUEST['code'])"
-SSH_FAILED, NOT_FOUND = 255, 127
-POLL_S = 1.0
 HEADER = "# Written by scripts/deploy. Settings for this machine alone belong in agent.env.\n"
-
-
-class DeployError(Exception):
-    """Says what failed, with one line or paragraph for each host."""
-
-
-class Host:
-    """Runs the steps of deploy_host.py on one machine, as root."""
-
-    def __init__(self, name: str, python: str | None, sockets: str) -> None:
-        """Without `python`, the host finds its own."""
-        self.name, self._python = name, python
-        options = (
-            *("ConnectTimeout=10", "ServerAliveInterval=10"),
-            *("ControlMaster=auto", f"ControlPath={sockets}/%C", "ControlPersist=30m"),
-        )
-        self._ssh = ["ssh", "-T", *(f"-o{option}" for option in options)]
-        self._sudo, self._password = "", ""
-        self.before: dict[str, Any] = {}
-        """Holds the result of `inspect` before any change."""
-
-    def connect(self, yes: bool) -> None:
-        """Log in, which may ask for passwords, and unless `yes`, whether to fetch Python."""
-        if self._shell("id -u") != "0":
-            self._sudo = "sudo -n"
-            if self._shell("sudo -k -n true && echo yes || echo no") == "no":
-                if not sys.stdin.isatty():
-                    raise DeployError(f"{self.name}: sudo needs a password, and so a terminal.")
-                self._sudo = "sudo -k -S -p ''"
-                self._password = getpass.getpass(f"sudo password on {self.name}: ") + "\n"
-        self._python = self._python or self.step("find_python") or self._fetch_python(yes)
-        self.before = self.step("inspect")
-
-    def close(self) -> None:
-        subprocess.run([*self._ssh, "-Oexit", "--", self.name], capture_output=True, check=False)
-
-    def step(self, step: str, **arguments: Any) -> Any:
-        """Files and tokens travel on standard input, where no other user can read them."""
-        request = json.dumps({"code": STEPS, "step": step, "arguments": arguments})
-        # Unlike sudo, env has an exit status of its own for a missing program.
-        words = "env", self._python or "python3", "-I", "-c", RUN_STEP
-        command = f"{self._sudo} {shlex.join(words)}"
-        return json.loads(self._shell(command, self._password + request))
-
-    def _fetch_python(self, yes: bool) -> str:
-        problem = f"{self.name}: coeld needs Python 3.11 to 3.14, and none was found."
-        offer = "Python 3.12 from conda-forge into /usr/local/lib/coeld"
-        if not (yes or (sys.stdin.isatty() and agrees(f"{problem}\nFetch {offer}?"))):
-            raise DeployError(f"{problem} Add --yes to fetch {offer}, or name one with --python.")
-        print(f"Fetching Python on {self.name} ...")
-        return self.step("fetch_python")
-
-    def _shell(self, command: str, given: str = "") -> str:
-        """Return the last line of the output: a login script may print others."""
-        words = [*self._ssh, "--", self.name, command]
-        done = subprocess.run(words, input=given, capture_output=True, text=True, errors="replace")
-        if done.returncode == NOT_FOUND and given and not self._python:
-            raise DeployError(f"{self.name}: it has no Python. Run there: sudo apt install python3")
-        if done.returncode:
-            what = " cannot be reached" if done.returncode == SSH_FAILED else ""
-            raise DeployError(
-                f"{self.name}{what}: {done.stderr.strip() or 'the connection ended.'}"
-            )
-        return done.stdout.strip().rpartition("\n")[2]
-
-
-def agrees(question: str) -> bool:
-    print(f"{question} [y/N] ", end="", flush=True)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
-
-
-def on_all(hosts: Sequence[Host], act: Callable[[Host], Any], at_once: int = 64) -> list[Any]:
-    """Return the result for each host, or raise the errors of all."""
-    errors = []
-
-    def attempt(host: Host) -> Any:
-        try:
-            return act(host)
-        except DeployError as exc:
-            return errors.append(str(exc))
-
-    with ThreadPoolExecutor(at_once) as pool:
-        results = list((pool.map if at_once > 1 else map)(attempt, hosts))
-    if errors:
-        raise DeployError("\n".join(sorted(errors)))
-    return results
-
-
-def wait_for(hosts: Sequence[Host], lacks: Callable[[Host], str], timeout_s: float) -> None:
-    """Ask each host what it still lacks, until that is nothing."""
-    deadline = time.monotonic() + timeout_s
-    while True:
-        found = on_all(hosts, lambda host: (host, lacks(host)))
-        hosts = [host for host, reason in found if reason]
-        if not hosts:
-            return
-        if time.monotonic() >= deadline:
-            reasons = (f"{host.name}: {reason}" for host, reason in found if reason)
-            raise DeployError("\n".join([f"After {timeout_s:.0f} s (--timeout):", *reasons]))
-        time.sleep(POLL_S)
-
-
-def names(hosts: Sequence[Host]) -> str:
-    return ", ".join(host.name for host in hosts)
 
 
 def folder_archive() -> bytes:
@@ -199,7 +90,7 @@ def version_order(version: str | None) -> list[int]:
     return [*map(int, re.findall(r"\d+", (version or "").partition("+")[0]))]
 
 
-def confirm_downgrade(hosts: Sequence[Host], version: str, ask: bool) -> None:
+def confirm_downgrade(hosts: Sequence[Host], version: str, yes: bool) -> None:
     newer = [
         f"{host.name} has {host.before['version']}"
         for host in hosts
@@ -212,12 +103,12 @@ def confirm_downgrade(hosts: Sequence[Host], version: str, ask: bool) -> None:
         "An older version may refuse newer models and aliases, and drop state that it does not "
         "know. With version 0.1.0, the API keys that members share stop working and may be lost."
     )
-    if ask and not agrees("Downgrade?"):
+    if not confirm("Downgrade?", yes):
         raise DeployError("The downgrade was not confirmed.")
 
 
-def stage(hosts: Sequence[Host], source: bytes, options: argparse.Namespace) -> list[Host]:
-    """Install the release beside the running one. Return the hosts that have to switch."""
+def stage(hosts: Sequence[Host], source: bytes, options: argparse.Namespace) -> None:
+    """Install the release beside the running one."""
     settings = HEADER + read_settings(options.config) if options.config else None
     deployed = (host.before["settings"] for host in hosts)
     shared = settings or next((text for text in deployed if text.startswith(HEADER)), "")
@@ -229,61 +120,18 @@ def stage(hosts: Sequence[Host], source: bytes, options: argparse.Namespace) -> 
     if len(versions) > 1:
         raise DeployError(f"The wheels have different versions: {', '.join(sorted(versions))}.")
     (version,) = versions
-    confirm_downgrade(hosts, version, ask=sys.stdin.isatty() and not options.yes)
+    confirm_downgrade(hosts, version, options.yes)
     print(f"Staging coeld {version} on {names(hosts)} ...")
 
-    def stage_on(host: Host) -> Host | None:
+    def stage_on(host: Host) -> None:
         own, wheel = host.before["settings"], wheels[host.before["machine"]]
         keep = bool(settings and own) and not own.startswith(HEADER)
         if keep:
             print(f"{host.name}: its own settings are saved as /etc/coeld/agent.toml.old.")
         kept = {"keep_old": keep, "keep_cuda": KEEP_CUDA.read_text("utf-8")}
-        differs = host.step("stage", **wheel, **kept, settings=settings or own or shared)
-        return host if differs else None
+        host.staged = host.step("stage", **wheel, **kept, settings=settings or own or shared)
 
-    return list(filter(None, on_all(hosts, stage_on)))
-
-
-def save_fallback(hosts: Sequence[Host]) -> None:
-    """The release of an interrupted upgrade becomes the fallback only if it passes its check."""
-    interrupted = [host for host in hosts if host.before["interrupted"]]
-    try:
-        wait_for(interrupted, lambda host: host.step("check"), timeout_s=0)
-    except DeployError:
-        print(f"An upgrade of {names(interrupted)} was interrupted. Its fallback is kept.")
-        hosts = [host for host in hosts if host not in interrupted]
-    on_all(hosts, lambda host: host.step("save"))
-
-
-def go_back(hosts: Sequence[Host], timeout_s: float) -> NoReturn:
-    def restore(host: Host) -> None:
-        if kept := host.step("restore"):
-            print(f"{host.name}: the newer settings are saved as {kept}.")
-
-    try:
-        on_all(hosts, restore)
-    except DeployError as exc:
-        raise DeployError(f"{exc}\nGoing back failed too. Repeat this command.") from None
-    outcome = "The upgrade failed. All run their previous version again."
-    try:
-        wait_for(hosts, lambda host: host.step("check"), timeout_s)
-    except DeployError as exc:
-        outcome = f"{exc}\nThe previous version is back, but fails too. Run `sudo coeld doctor`."
-    on_all(hosts, lambda host: host.step("clean"))
-    raise DeployError(outcome)
-
-
-def upgrade(hosts: Sequence[Host], timeout_s: float) -> None:
-    """Switch all hosts together. Unless each then does what it did before, switch all back."""
-    save_fallback(hosts)
-    try:
-        print(f"Switching {names(hosts)} ...")
-        on_all(hosts, lambda host: host.step("switch"))
-        wait_for(hosts, lambda host: host.step("check"), timeout_s)
-    except (DeployError, KeyboardInterrupt) as exc:
-        print(f"{exc}\nGoing back ...")
-        go_back(hosts, timeout_s)
-    on_all(hosts, lambda host: host.step("clean"))
+    on_all(hosts, stage_on)
 
 
 def install_and_join(hosts: Sequence[Host], timeout_s: float) -> None:
@@ -323,19 +171,31 @@ def install_and_join(hosts: Sequence[Host], timeout_s: float) -> None:
         first.step("revoke", token_id=token["id"])
 
 
+def print_findings(hosts: Sequence[Host]) -> None:
+    """Print the problems and suggestions of `coeld doctor`, each once with all its hosts."""
+    found_on: dict[str, list[Host]] = {}
+    for host, findings in zip(hosts, on_all(hosts, lambda host: host.step("findings"))):  # noqa: B905 - Python 3.9
+        for finding in findings:
+            found_on.setdefault(finding, []).append(host)
+    if found_on:
+        print("\nFindings of `coeld doctor`:")
+    for finding, affected in found_on.items():
+        print(f"{names(affected)}: {finding}")
+
+
 def deploy(hosts: Sequence[Host], options: argparse.Namespace) -> None:
     try:
         source = b"" if options.wheel else source_archive(options.commit)
         on_all(hosts, lambda host: host.connect(options.yes), at_once=1)
-        changed = stage(hosts, source, options)
+        stage(hosts, source, options)
     except (DeployError, OSError) as exc:
         raise DeployError(f"{exc}\nNo service was changed.") from None
-    if installed := [host for host in changed if host.before["installed"]]:
-        upgrade(installed, options.timeout)
+    upgrade([host for host in hosts if host.before["installed"]], options)
     removed = [host for host in hosts if host.step("inspect")["removed"]]
     if others := [host for host in hosts if host not in removed]:
         install_and_join(others, options.timeout)
     print(*on_all(hosts, lambda host: f"{host.name}: {host.step('inspect')['verdict']}"), sep="\n")
+    print_findings(hosts)
     if removed and others:
         raise DeployError(
             f"Not joined, because `coeld remove` has shut them out: {names(removed)}. To admit one "
@@ -358,14 +218,22 @@ def main() -> None:
         metavar="FILE",
         help="one for each kind of processor; default: build --commit on a host",
     )
-    add("--yes", action="store_true", help="downgrade or fetch Python without asking")
+    add("--yes", action="store_true", help="answer all questions with yes")
+    add("--together", action="store_true", help="restart all hosts at once, not one at a time")
     add("--python", metavar="PATH", help="on all hosts, 3.11 or newer; default: each finds its own")
     add(
         "--timeout",
         type=float,
         default=600.0,
         metavar="SECONDS",
-        help="how long the swarm may take to answer again (default: 600)",
+        help="how long the swarm may take to answer again after a restart (default: 600)",
+    )
+    add(
+        "--drain-timeout",
+        type=float,
+        default=300.0,
+        metavar="SECONDS",
+        help="how long to wait for a host's running answers before its restart (default: 300)",
     )
     options = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
@@ -376,7 +244,7 @@ def main() -> None:
         except DeployError as exc:
             raise SystemExit(str(exc)) from None
         except KeyboardInterrupt:
-            raise SystemExit("Interrupted. The command can be repeated.") from None
+            raise SystemExit("Interrupted. Repeat the command to resume.") from None
         finally:
             for host in hosts:
                 host.close()

@@ -1,8 +1,8 @@
 """The steps of scripts/deploy that run on a host, as root and with the standard library alone.
 
-deploy.py sends this file with REQUEST, which names a step. The step prints its result as JSON, or
-exits with a message. Each can be repeated. `find_python` and `fetch_python` run with the system's
-Python, which may be too old for coeld, and the others with the one that they return.
+deploy_ssh.py sends this file with REQUEST, which names a step. The step prints its result as JSON,
+or exits with a message. Each can be repeated. `find_python` and `fetch_python` run with the
+system's Python, which may be too old for coeld, and the others with the one that they return.
 """
 
 from __future__ import annotations
@@ -22,8 +22,10 @@ import socket
 import subprocess
 import sys
 import tempfile
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 from urllib.request import urlretrieve
 from zipfile import BadZipFile, ZipFile
 
@@ -72,14 +74,20 @@ try:
 except ConfigError as exc:
     sys.exit(str(exc))
 """
+READ_PROTOCOLS = """
+import coeld
+from coeld.engine.parallel.transport import frames
+from coeld.wire import records
+print(coeld.__version__, records.VERSION, frames.VERSION, frames.NUMERICS)
+"""
 
 
-def run(*command: str | Path, given: str = "") -> str:
+def run(*command: str | Path, given: str = "", accepted: Collection[int] = (0,)) -> str:
     env = {**os.environ, **PIP_VARIABLES}
     done = subprocess.run(
         command, input=given, env=env, capture_output=True, text=True, errors="replace"
     )
-    if done.returncode:
+    if done.returncode not in accepted:
         lines = (done.stderr or done.stdout).strip().splitlines()
         sys.exit("\n  ".join(lines[-15:]) or f"{command[0]} exited with {done.returncode}.")
     return done.stdout.strip()
@@ -104,19 +112,20 @@ def device() -> dict[str, Any]:
     code, status = request("/status")
     if code != 200:
         unknown = dict.fromkeys(("node", "version", "model", "engine_restarts"))
-        alone = {"members": [], "present": {}, "encrypted": False, "removed": False}
+        alone = {"members": [], "names": {}, "present": {}, "encrypted": False, "removed": False}
         return unknown | alone | {"verdict": status["error"]["message"]}
     node, network = status["node"], status.get("network", {})
     verdict = status.get("verdict", {"state": "ready", "summary": ""})  # early releases have none
     present = {one["node"]: one["name"] for one in node["members"] if one["status"] == "alive"}
-    roster = [one["node"] for one in network.get("members", ())]
+    roster = {one["node"]: one["name"] for one in network.get("members", ())}
     return {
         "node": node["me"],
         "version": status["versions"]["coeld"],
         "model": verdict["state"] in ("ready", "degraded") and status["engine"]["model"],
         "engine_restarts": status["engine"]["restarts"],
         "members": sorted({*present, *roster}),
-        "roster": roster,
+        "names": roster | present,
+        "roster": [*roster],
         "present": present,
         "encrypted": network.get("encrypted", False),
         "removed": bool(network.get("excluded_by")),
@@ -185,6 +194,16 @@ def service_programs() -> list[Path]:
     launched = re.findall(r"(?m)^python=(.+)", text_of(LAUNCHER))
     started = re.findall(r"(?m)^ExecStart=(.+)", text_of(UNITS / "coeld.service"))  # version 0.1.0
     return [Path(shlex.split(line)[0]) for line in launched or started]
+
+
+def protocols(python: Path, version: str) -> list[int] | None:
+    """Return the versions of an installation's gossip, engine protocol and numerics. They are
+    unknown for early releases, and if `version` is no longer the one that is installed there."""
+    try:
+        installed, *numbers = run(python, "-I", "-c", READ_PROTOCOLS).split()
+        return [*map(int, numbers)] if installed == version else None
+    except (OSError, ValueError, SystemExit):
+        return None
 
 
 def cuda_folder() -> Path | None:
@@ -262,7 +281,7 @@ def inspect() -> dict[str, Any]:
     found = device()
     return found | {
         "version": found["version"] or installed_version(),
-        "interrupted": EXPECTED.exists(),
+        "saved": json.loads(text_of(EXPECTED) or "null"),
         "machine": platform.machine(),
         "glibc": platform.libc_ver()[1],
         "installed": (UNITS / "coeld.service").exists(),
@@ -293,9 +312,9 @@ def build(source: str) -> dict[str, str]:
     return {"name": wheel.name, "data": base64.b64encode(wheel.read_bytes()).decode()}
 
 
-def stage(name: str, data: str, settings: str, keep_old: bool, keep_cuda: str) -> bool:
-    """Install a wheel in an environment of its own, and check the settings with it. Return whether
-    a switch would change anything. `keep_cuda` is the text of cuda_build.py."""
+def stage(name: str, data: str, settings: str, keep_old: bool, keep_cuda: str) -> dict[str, Any]:
+    """Install a wheel in an environment of its own, and check the settings with it. Return what a
+    switch would change. `keep_cuda` is the text of cuda_build.py."""
     version = name.split("-")[1]
     release = RELEASES / f"{version}-python3.{sys.version_info.minor}"
     empty(STAGED)
@@ -318,19 +337,43 @@ def stage(name: str, data: str, settings: str, keep_old: bool, keep_cuda: str) -
     (STAGED / "release").symlink_to(release)
     if keep_old:
         shutil.copy(SETTINGS, f"{SETTINGS}.old")
-    is_current = in_use(release) and device()["version"] == version
-    return not is_current or settings != text_of(SETTINGS) or EXPECTED.exists()
+    running, keeps_settings = device()["version"], settings == text_of(SETTINGS)
+    in_service = [(path.with_name("python"), running) for path in service_programs() if running]
+    return {
+        "version": version,
+        "is_current": in_use(release) and running == version and keeps_settings,
+        "keeps_settings": keeps_settings,
+        "protocols": [
+            protocols(*each) for each in (*in_service, (release / "bin/python", version))
+        ],
+    }
 
 
-def save() -> None:
-    """Make the running release the fallback: keep what `restore` and `check` need."""
-    before = device()
+def report() -> dict[str, Any] | None:
+    """Return /status, and for each open chat model its own /status and /auction."""
+    code, status = request("/status")
+    if code != 200:
+        return None
+    models = {}
+    for name in (model["name"] for model in status["models"] if model["state"] != "closed"):
+        query = urlencode({"model": name})
+        replies = {page: request(f"/{page}?{query}") for page in ("auction", "status")}
+        if all(code == 200 for code, _ in replies.values()):
+            models[name] = {page: reply for page, (_, reply) in replies.items()}
+    return {"status": status, "models": models}
+
+
+def save(served: list[str] | None = None) -> dict[str, Any]:
+    """Make the running release the fallback: keep what `restore` and `check` need. A rolling
+    upgrade adds the names of the `served` models."""
+    before = device() | {"served": served}
     EXPECTED.unlink(missing_ok=True)
     empty(ROLLBACK)
     run("tar", "--create", "--file", ROLLBACK / "files.tar", *filter(os.path.lexists, REPLACED))
     (ROLLBACK / "new").write_text(json.dumps(before))
     os.sync()
     (ROLLBACK / "new").rename(EXPECTED)
+    return before
 
 
 def switch() -> None:
@@ -344,9 +387,9 @@ def switch() -> None:
     os.sync()
 
 
-def check() -> str:
-    """Return what the device could do before the switch and cannot do yet. Exit if waiting will not
-    help."""
+def check(away: Collection[str] = ()) -> str:
+    """Return what the device could do before the switch and cannot do yet, apart from seeing the
+    members that are `away`. Exit if waiting will not help."""
     before, now = json.loads(EXPECTED.read_text()), device()
     restarts = run("systemctl", "show", "--value", "--property=NRestarts", "coeld.service")
     if int(restarts) or now["engine_restarts"]:
@@ -356,9 +399,9 @@ def check() -> str:
     if now["removed"]:
         return ""
     departed = set(before.get("roster", ())) - set(now["roster"]) if now["encrypted"] else set()
-    accounted_for = {*now["present"], *departed}
+    accounted_for = {*now["present"], *departed, *away}
     if lost := [name for node, name in before["present"].items() if node not in accounted_for]:
-        return f"it no longer works with {', '.join(lost)}. Deploy to all devices together."
+        return f"it does not see {', '.join(sorted(lost))}."
     if not before["model"]:
         return ""
     question = {"model": before["model"], "prompt": "One, two, three,", "max_tokens": 4}
@@ -389,14 +432,30 @@ def restore() -> str:
     return str(rejected) if differs else ""
 
 
-def clean() -> None:
+def accept() -> None:
+    """End an upgrade, so that the next one saves the running release as its fallback."""
     EXPECTED.unlink(missing_ok=True)
+
+
+def clean() -> None:
+    accept()
     for release in RELEASES.iterdir():
         if not in_use(release):
             (release / "complete").unlink(missing_ok=True)
             shutil.rmtree(release)
     for folder in (ROLLBACK, STAGED):
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def findings() -> list[str]:
+    """Return the problems and suggestions of `coeld doctor`, except the swarm's verdict."""
+    try:
+        checks = json.loads(run(LAUNCHER, "doctor", "--json", "--socket", SOCKET, accepted=(0, 1)))
+    except (OSError, ValueError, SystemExit):
+        return ["`coeld doctor` has failed. To see why, run there: sudo coeld doctor"]
+    suggestions = [one["found"] for one in checks if one["name"] == "suggestion"]
+    problems = (one for one in checks if one["advice"] and one["name"] != "swarm")
+    return [*map("{name}: {found}\n   {advice}".format_map, problems), *suggestions]
 
 
 def invite() -> dict[str, Any]:
@@ -425,4 +484,4 @@ def main(step: str, arguments: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    main(REQUEST["step"], REQUEST["arguments"])  # noqa: F821 - deploy.py defines it
+    main(REQUEST["step"], REQUEST["arguments"])  # noqa: F821 - deploy_ssh.py defines it

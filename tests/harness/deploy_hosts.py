@@ -1,6 +1,6 @@
 """Runs scripts/deploy against hosts that are folders, without SSH or root.
 
-Its two files run unchanged, except that absolute paths lie under the host's folder. `FolderHost`
+Its files run unchanged, except that absolute paths lie under the host's folder. `FolderHost`
 stands in for the programs that they call, apart from tar. tests/installed uses the real ones.
 """
 
@@ -26,6 +26,7 @@ from lab.daemons.agents import ROOT
 
 BROKEN = "+broken"
 """A version with this ending starts, but systemd counts a restart."""
+POLL_S = 0.02
 
 
 class LaptopOff(BaseException):
@@ -34,6 +35,10 @@ class LaptopOff(BaseException):
 
 def power_off() -> None:
     raise LaptopOff
+
+
+def _version_of(python: str) -> str:
+    return Path(python).parts[-3].partition("-")[0]
 
 
 class FolderHost(ABC):
@@ -49,6 +54,8 @@ class FolderHost(ABC):
         self.pip_commands: list[list[str]] = []
         self.pythons: dict[str, str] = {}
         """Maps each step to the Python that last had to run it."""
+        self.checks: list[dict[str, str]] = []
+        """`coeld doctor --json` prints these."""
         self.after: dict[str, Callable[[], object]] = {}
         """Holds functions that run once, after the step of that name."""
         script = source / "scripts/deploy_host.py"
@@ -67,17 +74,21 @@ class FolderHost(ABC):
     @abstractmethod
     def coeld(self, *words: str, given: str = "") -> str: ...
 
+    @abstractmethod
+    def protocols(self, version: str) -> str:
+        """Return the gossip, engine and numerics versions of a release, separated by spaces."""
+
     @property
     def version(self) -> str:
         """Return the version that the launcher starts."""
-        return Path((self.home / "coeld").read_text()).parts[-3].partition("-")[0]
+        return _version_of((self.home / "coeld").read_text())
 
     def install(self, python: str) -> None:
         """Write the launcher and the unit, like `coeld service install`."""
         (self.home / "coeld").write_text(python)
         (self.units / "coeld.service").write_text(f"ExecStart={self.home}/coeld up")
 
-    def _run(self, *command: str | Path, given: str = "") -> str:
+    def _run(self, *command: str | Path, given: str = "", accepted: object = None) -> str:
         program, *words = map(str, command)
         match Path(program).name, words:
             case "tar", _:
@@ -90,12 +101,17 @@ class FolderHost(ABC):
                 return str(int(self.version.endswith(BROKEN)))
             case "coeld", ["--version"]:
                 return f"coeld {self.version}"
+            case "coeld", ["doctor", *_]:
+                return json.dumps(self.checks)
             case "coeld", _:
                 return self.coeld(*words, given=given)
             case "pip", _:
                 self.pip_commands.append(words)
             case _, ["-m", "venv", *_, folder]:
                 Path(folder).mkdir(parents=True, exist_ok=True)
+            case "python", ["-I", "-c", code] if code == self.script.get("READ_PROTOCOLS"):
+                version = _version_of(program) if "/releases/" in program else self.version
+                return f"{version} {self.protocols(version)}"
             case "python", ["-I", "-c", *_]:
                 return "off"  # engine.gpu
             case "python", [*_, "service", "install"]:
@@ -115,7 +131,11 @@ def deploy(hosts: Sequence[FolderHost], version: str, *options: str) -> tuple[bo
     """Deploy a wheel of that version. Return whether it succeeded, and what it printed."""
     path = hosts[0].source / "scripts/deploy.py"
     script: dict[str, Any] = {"__name__": "deploy", "__file__": str(path)}
-    exec(compile(path.read_text(), path, "exec"), script)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(path.parent)
+        exec(compile(path.read_text(), path, "exec"), script)
+    for name in [name for name in sys.modules if name.startswith("deploy_")]:
+        sys.modules.pop(name).POLL_S = POLL_S  # the next call may use another tree's modules
     by_name = {host.name: host for host in hosts}
 
     class Host(script["Host"]):
@@ -134,7 +154,7 @@ def deploy(hosts: Sequence[FolderHost], version: str, *options: str) -> tuple[bo
                 raise script["DeployError"](f"{self.name}: {exc}") from None
             return json.dumps(result)
 
-    script.update(Host=Host, POLL_S=0.1)
+    script.update(Host=Host)
     wheel = wheel_path(hosts[0], version)
     ZipFile(wheel, "a").close()
     output, error = io.TextIOWrapper(io.BytesIO(), "utf-8"), None

@@ -1,7 +1,6 @@
 """The decisions of scripts/deploy, with fake services on hosts that are folders."""
 
 import io
-import json
 import os
 import runpy
 import shutil
@@ -10,12 +9,14 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 from zipfile import ZipFile
+from zlib import crc32
 
 import pytest
 
 from coeld.ui.commands import service
 from lab.daemons.agents import ROOT
-from tests.harness.deploy_hosts import BROKEN, FolderHost, deploy, power_off, wheel_path
+from tests.harness.deploy_boards import Board, configured, deployed_boards, versions
+from tests.harness.deploy_hosts import BROKEN, deploy, power_off, wheel_path
 
 NO_WAIT = "--timeout=0"
 
@@ -26,70 +27,13 @@ def own_python_first(monkeypatch) -> None:
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
 
 
-class Board(FolderHost):
-    def __init__(self, root: Path, tokens: dict[str, "Board"]) -> None:
-        super().__init__(root)
-        self.script["request"] = self._request
-        self.tokens, self.swarm = tokens, [self]
-        self.running, self.starts, self.excluded_by = False, 0, ""
-        self.failing: dict[str, int] = {}
-        """Maps versions to the HTTP status of their completions."""
-
-    def start(self) -> None:
-        self.running, self.starts = True, self.starts + 1
-
-    def stop(self) -> None:
-        self.running = False
-
-    def depart(self, excluded_by: str = "") -> None:
-        self.swarm.remove(self)
-        self.swarm, self.excluded_by = [self], excluded_by
-
-    def coeld(self, *words: str, given: str = "") -> str:
-        if words[0] == "join":
-            self.swarm = self.tokens[given].swarm
-            self.swarm.append(self)
-        elif words[1] == "--revoke":
-            del self.tokens[words[2]]
-        else:
-            self.tokens[self.name] = self
-        return json.dumps({"id": self.name, "token": self.name})
-
-    def _request(self, path: str, body: object = None) -> tuple[int, dict]:
-        if not self.running or path != "/status":
-            code = self.failing.get(self.version, 200) if self.running else 503
-            return code, {"error": {"message": f"status {code}"}}
-        members = [
-            {"node": each.name, "name": each.name, "status": "alive" if each.running else "dead"}
-            for each in self.swarm
-        ]
-        network = {"members": members, "excluded_by": self.excluded_by}
-        return 200, {
-            "node": {"me": self.name, "members": members},
-            "network": network | {"encrypted": bool(self.swarm[1:] or self.excluded_by)},
-            "versions": {"coeld": self.version},
-            "engine": {"model": "tiny", "restarts": 0},
-        }
-
-
 @pytest.fixture
 def boards(tmp_path: Path) -> list[Board]:
-    tokens: dict[str, Board] = {}
-    boards = [Board(tmp_path / name, tokens) for name in ("pi1", "pi2", "pi3")]
-    assert deploy(boards, "2", configured(tmp_path, "# first"))[0]
+    """Their releases are incompatible. test_deploy_rolling.py has compatible ones."""
+    boards = deployed_boards(tmp_path)
+    for board in boards:
+        board.protocols = lambda version: f"{crc32(version.encode())} 36 6"
     return boards
-
-
-def configured(folder: Path, text: str) -> str:
-    (folder / "agent.toml").write_text(text)
-    return f"--config={folder}/agent.toml"
-
-
-def versions(boards: list[Board]) -> set[str]:
-    """Return the versions that run or are installed."""
-    assert all(board.running for board in boards)
-    releases = (path for board in boards for path in board.home.glob("releases/*"))
-    return {board.version for board in boards} | {path.name.split("-")[0] for path in releases}
 
 
 def interrupt(boards: list[Board], version: str) -> None:
@@ -184,7 +128,7 @@ def test_a_host_without_a_suitable_python_gets_an_offer(boards, old_python, tmp_
     assert boards[0].pythons["stage"] == found
 
 
-@pytest.mark.parametrize(("typed", "is_fetched"), [("y\n", True), ("\n", False)])
+@pytest.mark.parametrize(("typed", "is_fetched"), [("y\ny\n", True), ("\n", False)])
 def test_python_is_fetched_if_the_owner_agrees(boards, old_python, monkeypatch, typed, is_fetched):
     stdin = io.StringIO(typed)
     stdin.isatty = lambda: True
@@ -233,7 +177,7 @@ def test_one_failing_host_takes_all_back_with_their_settings(boards, tmp_path, c
 
 def test_an_upgrade_that_loses_a_member_goes_back_and_can_be_repeated(boards) -> None:
     boards[0].after["switch"] = boards[2].stop
-    assert "no longer works with pi3" in deploy(boards[:2], "3", NO_WAIT)[1]
+    assert "it does not see pi3" in deploy(boards[:2], "3", NO_WAIT)[1]
     assert versions(boards[:2]) == {"2"}
     assert deploy(boards[:2], "3", NO_WAIT)[0]
 

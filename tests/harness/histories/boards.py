@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +45,11 @@ def eventually(check: Callable[[], object]) -> None:
         until(passes, poll_s=0.5)
     except Failed:
         raise errors[0] from None
+
+
+@cache
+def _output(source: Path, code: str) -> str:
+    return subprocess.check_output([sys.executable, "-c", code], cwd=source, text=True)
 
 
 class ForkServer:
@@ -139,6 +145,10 @@ class Board(FolderHost):
             raise failure(f"{self.name}: coeld {' '.join(words)}\n{out}{err}")
         return out.strip()
 
+    def protocols(self, version: str) -> str:
+        source = self._server(version).source
+        return _output(source, self.script["READ_PROTOCOLS"]).partition(" ")[2]
+
     def request(self, path: str, body: Any = None) -> tuple[int, Any]:
         return self._daemon.request("GET" if body is None else "POST", path, body)
 
@@ -161,9 +171,12 @@ class Board(FolderHost):
             with connection.getresponse() as response:
                 yield response
 
+    def _server(self, version: str) -> ForkServer:
+        return self._servers[0 if version == "1" else -1]
+
     def _fork(self, name: str, *words: str) -> int:
         (self.root / f"{name}.status").unlink(missing_ok=True)
-        server = self._servers[0 if self.version == "1" else -1]
+        server = self._server(self.version)
         line = [*words, "--config", str(self._daemon.config)]
         return server.fork(words=line, files=f"{self.root}/{name}", version=self.version)
 

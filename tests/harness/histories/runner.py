@@ -383,7 +383,8 @@ class Runner:
 
     def upgrade(self, board: Board) -> None:
         self._version += 1
-        succeeded, said = deploy(self._peers(board), str(self._version), f"--timeout={WAIT_S}")
+        limits = f"--timeout={WAIT_S}", "--drain-timeout=1"  # `ask_during` never pauses its client
+        succeeded, said = deploy(self._peers(board), str(self._version), *limits)
         assert succeeded, said
 
     def broken_upgrade(self, board: Board) -> None:
@@ -391,7 +392,7 @@ class Runner:
         self._version += 1
         peers, version = self._peers(board), f"{self._version}{BROKEN}"
         peers[-1].after["switch"] = power_off
-        _, said = deploy(peers, version)
+        _, said = deploy(peers, version, "--together")
         assert {peer.version for peer in peers} == {version}, said
 
     def rollback(self, board: Board) -> None:
