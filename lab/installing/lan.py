@@ -65,8 +65,13 @@ class Computer(Machine):
         assert said.endswith("finished"), f"{said}\n{self.run('journalctl', '-n30', '-ucoeld')}"
         return said.removesuffix("finished").strip()
 
+    @property
+    def socket(self) -> Path:
+        """Returns the path of its daemon's local socket, as seen from outside."""
+        return Path(f"/proc/{self._pid}/root/run/coeld/coeld.sock")
+
     def status(self) -> dict[str, Any]:
-        return request(Path(f"/proc/{self._pid}/root/run/coeld/coeld.sock"), "GET", "/status")
+        return request(self.socket, "GET", "/status")
 
     def bring_up(self, adapter: str) -> None:
         self.run("ip", "address", "add", f"{self.address}/24", "dev", adapter)

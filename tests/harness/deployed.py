@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from coeld.store.store import Store
-from lab.installing.lan import SETTLE_S, Lan
+from lab.installing.lan import SETTLE_S, Computer, Lan
 from lab.installing.machine import ROOT, next_wheel
 from lab.sizes import sized
 from lab.waiting import until
@@ -38,9 +38,13 @@ def release(network: Lan, version: str, appended: dict[str, str] | None = None) 
     return f"--wheel=/{next_wheel(built, network.laptop.root, version, appended or {}).name}"
 
 
+def store_of(board: Computer) -> Store:
+    return Store(board.root / "var/lib/private/coeld/store")
+
+
 def install_model(network: Lan, source: Store, name: str) -> None:
     """Copies a model to the first board, and waits until the others have fetched it."""
-    stores = [Store(board.root / "var/lib/private/coeld/store") for board in network.boards]
+    stores = [*map(store_of, network.boards)]
     blobs = source.manifest(name).blobs()
     network.boards[0].type("sudo systemctl stop coeld.socket coeld")
     stores[0].create()
