@@ -30,8 +30,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from benchmarks.distributed.conditions import ranks_by_stage, unstarved
 from benchmarks.distributed.scaling import PREFILL_HEADROOM
-from benchmarks.distributed.swarm import TEXT, complete, request_for, swarm
+from benchmarks.distributed.swarm import TEXT, request_for, swarm, timed
 from benchmarks.peer import client, files
 from lab.daemons.driver import print_now
 from lab.daemons.lab_swarm import LabDevice
@@ -52,7 +53,7 @@ REPEAT_WITHIN = 1.25
 """A mode runs only once if an earlier one is so many times as fast in both phases."""
 WARMING_TOKENS = 32
 COLUMNS = (
-    *("model", "devices", "phase", "coeld, tok/s", "its gain"),
+    *("model", "devices", "ranks by stage", "phase", "coeld, tok/s", "its gain"),
     *("llama.cpp, tok/s", "its gain", "its mode", "coeld over llama.cpp"),
 )
 
@@ -106,15 +107,15 @@ class Comparison:
         self._prompt, self._answer = tokens[: arguments.prompt], tokens[arguments.prompt :]
         self._request = request | {"prompt": self._prompt}
 
-    def run(self, setting: Setting, alone: dict[str, Outcome]) -> dict[str, Outcome]:
-        """Return the outcome of each mode."""
+    def run(self, setting: Setting, alone: dict[str, Outcome]) -> tuple[str, dict[str, Outcome]]:
+        """Return coeld's ranks by stage, and the outcome of each mode."""
         machines, found = [Machine()] * setting.devices, dict[str, Outcome]()
         options = {"room": 1.4, "engine": {"speculation": "off"}}
         with swarm(self._manifest, self._request, machines, setting.profile, **options) as device:
             for mode in setting.modes:
                 best = np.max([(0, 0), *(each.theirs for each in (alone | found).values())], axis=0)
                 found[mode] = self._by_turns(device, setting, mode, best)
-        return found
+            return ranks_by_stage(device), found
 
     def _by_turns(
         self, device: LabDevice, setting: Setting, mode: str, best: np.ndarray
@@ -122,17 +123,22 @@ class Comparison:
         runs = []
         with self._peer(setting, mode) as (lab, peer):
             for _ in range(self._repeats):
-                usage = complete(device, self._request)
+                usage = timed(device, self._request)
                 ours = len(self._prompt) / usage["prefill_s"], usage["decode_tokens_per_s"]
-                with lab.dilated(PREFILL_HEADROOM * setting.devices):
-                    prefill = peer.prefill(self._prompt)
-                theirs = prefill, peer.decode(self._answer)
+                theirs = unstarved(lab, partial(self._their_speeds, lab, peer, setting))
                 runs.append((ours, theirs, np.divide(ours, theirs)))
                 speeds = f"coeld {np.round(ours, 1)}, llama.cpp {np.round(theirs, 1)}"
                 print(f"{setting.devices} on {setting.profile}, {mode}: {speeds}", file=sys.stderr)
                 if len(runs) == 1 and all(best / REPEAT_WITHIN > theirs):
                     break
         return Outcome(*np.median(runs, axis=0))
+
+    def _their_speeds(
+        self, lab: Lab, peer: client.LlamaCpp, setting: Setting
+    ) -> tuple[float, float]:
+        with lab.dilated(PREFILL_HEADROOM * setting.devices):
+            prefill = peer.prefill(self._prompt)
+        return prefill, peer.decode(self._answer)
 
     @contextmanager
     def _peer(self, setting: Setting, mode: str) -> Iterator[tuple[Lab, client.LlamaCpp]]:
@@ -195,11 +201,11 @@ def main() -> int:
     print_now(f"| {' | '.join(COLUMNS)} |\n{'|---' * len(COLUMNS)}|")
     for model in arguments.models:
         comparison = Comparison(model, arguments)
-        alone = comparison.run(ONE, {})
+        _, alone = single = comparison.run(ONE, {})
         for name in "one", *arguments.only:
-            found = alone if name == "one" else comparison.run(SETTINGS[name], alone)
+            ranks, found = single if name == "one" else comparison.run(SETTINGS[name], alone)
             for cells in rows(found, alone):
-                print_now(f"| {model} | {name} | {' | '.join(cells)} |")
+                print_now(f"| {model} | {name} | {ranks} | {' | '.join(cells)} |")
     return 0
 
 

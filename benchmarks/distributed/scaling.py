@@ -4,12 +4,16 @@ Each device is about as fast as a Raspberry Pi 5, and each swarm chooses its own
 single device answer by turns; gains are medians of these pairs. Predicted gains are those of
 `coeld plan --swarm`, from what the devices have measured of themselves and their links.
 The engines have default settings, so ranks also copy their KV caches to their standbys.
+
+With --against, each swarm answers by turns with one of another installed checkout instead, and the
+table has its speeds over that one's. Every phase is then repeated.
 """
 
 import argparse
 import json
 import signal
 import sys
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
@@ -17,14 +21,15 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
+from benchmarks.distributed.conditions import ranks_by_stage
 from benchmarks.distributed.swarm import (
     PI_SPEED,
     SPEED_HELP,
     TEXT,
-    complete,
     request_for,
     resolve,
     swarm,
+    timed,
 )
 from coeld.planning.fleet import swarm_machines
 from coeld.planning.forecast import Workload, forecast
@@ -33,7 +38,7 @@ from coeld.store.store import Store, default_store
 from coeld.ui.bench_swarm import split_s
 from coeld.wire.status import DaemonStatus
 from lab.daemons import driver
-from lab.daemons.lab_swarm import LabDevice
+from lab.daemons.lab_swarm import Checkout, LabDevice, devices_of
 from lab.network import Machine, missing
 
 QWEN = "qwen3-48-layers"
@@ -61,30 +66,39 @@ ROWS = {
     "mixed": Row(HALF_QWEN, "lan", (1, 0.5, 0.5, 0.5), room=4),
     "dense-4": Row(DENSE_QWEN, "lan", (1, 1, 1, 1)),
     "granite-4": Row(driver.GRANITE, "lan", (1, 1, 1, 1)),
+    "granite-wifi-4": Row(driver.GRANITE, "wifi", (1, 1, 1, 1)),
     "granite-2": Row(driver.GRANITE, "lan", (1, 1)),
 }
 
 Account = dict[str, float]
 """Milliseconds per token, by part."""
 Pairs = dict[str, list[tuple[Account, Account]]]
-"""By phase: one device's, and the swarm's."""
+"""By phase: one device's or the other checkout's, and the swarm's."""
 
 
 def account(device: LabDevice, request: dict) -> Account:
     lab, tokens = device.lab, request["max_tokens"] - 1
     speed = sum(machine.speed for machine in lab.machines.values())
     with lab.dilated(lab.dilation if tokens else max(1, PREFILL_HEADROOM * speed)):
-        parts_s = split_s(complete(device, request), "decode" if tokens else "prefill")
+        parts_s = split_s(timed(device, request), "decode" if tokens else "prefill")
     return {name: 1000 * s / (tokens or len(request["prompt"])) for name, s in parts_s.items()}
 
 
-def measure(alone: LabDevice, asked: LabDevice, requests: dict[str, dict], repeats: int) -> Pairs:
-    """Each prompt is read once: that takes minutes."""
-    decode, *prompts = requests
+def measure(
+    other: LabDevice, asked: LabDevice, requests: dict[str, dict], args: argparse.Namespace
+) -> Pairs:
+    """Beside one device, each prompt is read once: that takes minutes."""
     found: Pairs = {phase: [] for phase in requests}
-    for phase in [decode] * repeats + prompts:
-        found[phase].append((account(alone, requests[phase]), account(asked, requests[phase])))
+    for phase, request in requests.items():
+        for _ in range(args.repeats if phase == "decode" or args.against else 1):
+            found[phase].append((account(other, request), account(asked, request)))
     return found
+
+
+def speeds_and_ratios(both: list[tuple[Account, Account]]) -> tuple[list[float], list[float]]:
+    """The swarm's tokens per second in each round, and these over the other's."""
+    speeds = [[1000 / sum(each.values()) for each in pair] for pair in both]
+    return [ours for _, ours in speeds], [ours / other for other, ours in speeds]
 
 
 def predicted(device: LabDevice, demand: ModelDemand, prompt: int, tokens: int) -> list[float]:
@@ -106,13 +120,19 @@ def phases(prompts: list[int]) -> dict[str, tuple[int, int]]:
 def report(
     name: str, demand: ModelDemand, asked: LabDevice, pairs: Pairs, prompts: list[int]
 ) -> None:
-    stages = asked.status()["node"]["routes"]["stages"]
-    cells = [name, " + ".join(str(len(stage["devices"])) for stage in stages)]
+    cells = [name, ranks_by_stage(asked)]
     for phase, both in pairs.items():
-        speeds = [[1000 / sum(each.values()) for each in pair] for pair in both]
-        speed, gain = median(many for _, many in speeds), median(many / one for one, many in speeds)
+        speed, gain = map(median, speeds_and_ratios(both))
         one, many = predicted(asked, demand, *phases(prompts)[phase])
         cells.append(f"{speed:.1f}, × {gain:.2f} ({many:.1f}, × {many / one:.2f})")
+    print(f"| {' | '.join(cells)} |", flush=True)
+
+
+def report_against(name: str, other: LabDevice, asked: LabDevice, pairs: Pairs) -> None:
+    cells = [name, f"{ranks_by_stage(asked)} ({ranks_by_stage(other)})"]
+    for speeds, ratios in map(speeds_and_ratios, pairs.values()):
+        spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
+        cells.append(f"{median(speeds):.1f}, × {median(ratios):.2f} ({spread})")
     print(f"| {' | '.join(cells)} |", flush=True)
 
 
@@ -154,14 +174,29 @@ def run(store: Store, model: str, names: list[str], args: argparse.Namespace) ->
         for phase, sizes in phases(args.prompts).items()
     }
     start = partial(swarm, manifest, requests["decode"], engine={})
-    with start([Machine(args.speed)]) as alone:
+    with nullcontext() if args.against else start([Machine(args.speed)]) as alone:
         for name in names:
             row = ROWS[name]
             machines = [Machine(args.speed * share) for share in row.speeds]
-            with start(machines, row.profile, room=row.room) as one:
-                found[name] = measure(alone, one, requests, args.repeats)
-                report(name, manifest.demand(), one, found[name], args.prompts)
+            start_row = partial(start, machines, row.profile, room=row.room)
+            with (
+                nullcontext(alone) if alone else start_row(kind=devices_of(args.against)) as other,
+                start_row() as asked,
+            ):
+                found[name] = measure(other, asked, requests, args)
+                if args.against:
+                    report_against(name, other, asked, found[name])
+                else:
+                    report(name, manifest.demand(), asked, found[name], args.prompts)
     return found
+
+
+def installed_checkout(folder: str) -> Checkout:
+    path = Path(folder).absolute()
+    python = path / ".venv/bin/python"
+    if not python.with_name("coeld").exists():
+        raise argparse.ArgumentTypeError(f"{path} has no .venv/bin/coeld: run its benchmarks/run")
+    return Checkout(path, python)
 
 
 def main() -> int:
@@ -169,16 +204,21 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", choices=ROWS, default=[*ROWS])
     parser.add_argument("--speed", type=float, default=PI_SPEED, help=SPEED_HELP)
     parser.add_argument("--repeats", type=int, default=3)
-    parser.add_argument("--prompts", nargs="+", type=int, default=[512, 2048], metavar="TOKENS")
+    parser.add_argument("--prompts", nargs="*", type=int, default=[512, 2048], metavar="TOKENS")
     parser.add_argument("--json", type=Path, help="write all accounts")
-    parser.add_argument("--svg", type=Path, help="plot the account of lan-4; needs matplotlib")
+    either = parser.add_mutually_exclusive_group()
+    either.add_argument("--svg", type=Path, help="plot the account of lan-4; needs matplotlib")
+    either.add_argument("--against", type=installed_checkout, metavar="CHECKOUT")
     arguments, found = parser.parse_args(), {}
     if reason := missing():
         print(f"{reason}.", file=sys.stderr)
         return 2
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
     columns = phases(arguments.prompts)
-    print(f"| tok/s, gain (predicted) | ranks by stage | {' | '.join(columns)} |")
+    heading = "tok/s, gain (predicted) | ranks by stage"
+    if arguments.against:
+        heading = "tok/s, over the other checkout (range) | ranks by stage (the other's)"
+    print(f"| {heading} | {' | '.join(columns)} |")
     print("|---" * (2 + len(columns)) + "|", flush=True)
     for model, names in groupby(arguments.only, lambda name: ROWS[name].model):
         found |= run(Store(default_store()), model, [*names], arguments)

@@ -39,6 +39,7 @@ import psutil
 from msgspec import structs
 from tokenizers import Tokenizer
 
+from benchmarks.distributed.conditions import print_layout, unstarved
 from coeld.importing.formats.gguf import GgufFile
 from coeld.planning.shape import parse_shape
 from coeld.planning.toml_file import shipped
@@ -69,7 +70,6 @@ PI_SPEED = 0.75
 SPEED_HELP = "of each device, in host cores; a Pi 5 is 11.4 over the GB/s of one core's decode"
 ANSWER_S_MAX = 240.0
 LATE_SHARE_MAX = 0.02
-"""A warning is printed if threads lose more than this share of an answer's time to the host."""
 TEXT = driver.ROOT / "tests/golden/text.txt"
 
 
@@ -142,15 +142,17 @@ def complete(device: LabDevice, request: dict) -> dict:
     return answer["usage"] | answer["usage"]["x_coeld"]
 
 
+def timed(device: LabDevice, request: dict) -> dict:
+    """`complete` for an answer whose times are reported. Raises Starved."""
+    return unstarved(device.lab, lambda: complete(device, request))
+
+
 def measure(device: LabDevice, request: dict, streams: int = 1) -> Answer:
-    """With several streams at once, decode speeds are summed and prefill speeds averaged."""
-    began_s, late_s = device.now(), device.lab.clock.late_s()
+    """With several streams at once, decode speeds are summed and prefill speeds averaged. Raises
+    Starved."""
     with ThreadPoolExecutor(streams) as pool:
-        found = [*pool.map(complete, [device] * streams, [request] * streams)]
-    late_s, took_s = device.lab.clock.late_s() - late_s, device.now() - began_s
-    if late_s > LATE_SHARE_MAX * took_s:
-        warning = f"threads lost {late_s:.2f} s of {took_s:.1f} s to the host: raise --dilation"
-        print(warning, file=sys.stderr)
+        devices, requests = [device] * streams, [request] * streams
+        found = unstarved(device.lab, lambda: [*pool.map(complete, devices, requests)])
     decode = sum(usage["decode_tokens_per_s"] for usage in found)
     prefill = mean(usage["prompt_tokens"] / usage["prefill_s"] for usage in found)
     return Answer(decode, prefill, account_of(found[0]))
@@ -197,9 +199,10 @@ def swarm(
     room: float = 1.15,
     dilation: float = 0,
     engine: Section = ENGINE,
+    kind: type[LabDevice] = LabDevice,
 ) -> Iterator[LabDevice]:
     """The coordinator of a swarm that has settled and answered once. Without `machines`, one
-    device in real time."""
+    device in real time. Its layout is printed."""
     count = max(1, len(machines))
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -211,6 +214,7 @@ def swarm(
             machines=machines,
             dilation=dilation,
             key=driver.new_key(),
+            kind=kind,
             engine=engine,
             swarm={"spans": mode != "tensor"},
         ) as devices,
@@ -223,7 +227,9 @@ def swarm(
             drain(devices)
             usage = complete(devices[0], request | {"max_tokens": 4})  # warms caches
         wire(lab, profile)
-        yield next(each for each in devices if each.name == usage["coordinator"])
+        coordinator = next(each for each in devices if each.name == usage["coordinator"])
+        print_layout(coordinator)
+        yield coordinator
 
 
 def compare(device: LabDevice, alone: LabDevice, request: dict, streams: int, runs: Runs) -> None:

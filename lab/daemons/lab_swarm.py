@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from functools import cache, reduce
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, Self
 
 from msgspec.structs import replace
 
@@ -39,8 +39,19 @@ ANSWER_S_MAX = 60.0
 MEASUREMENTS = 3
 
 
+class Checkout(NamedTuple):
+    """An installed copy of the repository, whose daemons can run in a lab."""
+
+    folder: Path
+    """Its programs start here, because Python imports from the working directory first."""
+    python: Path
+
+
+THIS_CHECKOUT = Checkout(driver.ROOT, Path(sys.executable))
+
+
 @cache
-def _measured(is_steady: bool) -> tuple[dict, Kernels]:
+def _measured(is_steady: bool, checkout: Checkout) -> tuple[dict, Kernels]:
     """The conditions and speeds of a device with a whole host core: the best of a few
     measurements, as an engine has them after a while. Steady daemons get the committed speeds."""
     with (
@@ -49,19 +60,19 @@ def _measured(is_steady: bool) -> tuple[dict, Kernels]:
     ):
         path, found = Path(folder, "calibration.json"), []
         for _ in range(1 if is_steady else MEASUREMENTS):
-            command = [sys.executable, "-c", driver.MEASURE, path, "1", "native"]
+            command = [checkout.python, "-c", driver.MEASURE, path, "1", "native"]
             command = with_site(command, steady_host.SITE) if is_steady else command
-            if lab.start("device", command).wait():
+            if lab.start("device", command, cwd=checkout.folder).wait():
                 raise driver.Failed("the kernels could not be measured")
             stored = json.loads(path.read_text())
             found.append(Kernels.from_json(stored["value"]))
     return stored["depends_on"], reduce(Kernels.or_better, found)
 
 
-def calibration(speed: float, is_steady: bool = False) -> bytes:
+def calibration(speed: float, is_steady: bool = False, checkout: Checkout = THIS_CHECKOUT) -> bytes:
     """An engine's calibration file at that speed. If each device measured for itself, they would
     differ by the host's noise."""
-    depends_on, kernels = _measured(is_steady)
+    depends_on, kernels = _measured(is_steady, checkout)
     scaled = replace(driver.slowed(kernels, 1 / speed), cut_us=round(kernels.cut_us / speed))
     return json.dumps({"depends_on": depends_on, "value": scaled.to_json()}).encode()
 
@@ -75,6 +86,7 @@ class LabDevice(Device):
     """The demo's device in a lab: only its address and how it is started and killed differ."""
 
     lab: Lab
+    checkout = THIS_CHECKOUT
 
     def now(self) -> float:
         return self.lab.clock.now()
@@ -86,7 +98,7 @@ class LabDevice(Device):
         self.lab = lab
         self.configure(MQTT_PORT, MQTT_PORT, budget_mb, threads=1)
         if machine := lab.machines.get(self.name):
-            speeds = calibration(machine.speed, self.is_steady)
+            speeds = calibration(machine.speed, self.is_steady, self.checkout)
             (self.state / "calibration.json").write_bytes(speeds)
         others = [ip for name, ip in lab.addresses.items() if name not in (self.name, BROKER)]
         neighbours = [f"{ip}:{MQTT_PORT}" for ip in others]
@@ -118,6 +130,19 @@ class LabDevice(Device):
         self.signal(signal.SIGKILL)
         assert self.process is not None
         self.process.wait()
+
+
+def devices_of(other: Checkout) -> type[LabDevice]:
+    """Return the class of devices that run another checkout."""
+
+    class OtherDevice(LabDevice):
+        checkout = other
+        program = (other.python.with_name("coeld"),)
+
+        def start(self, command: Sequence[str | Path] = (), folder: Path = other.folder) -> Self:
+            return super().start(command, folder)
+
+    return OtherDevice
 
 
 @contextmanager

@@ -1,0 +1,57 @@
+"""A lab benchmark reports no run in which the host kept a device from computing."""
+
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from itertools import count
+
+import pytest
+
+from benchmarks.distributed.conditions import ATTEMPTS, Starved, unstarved
+from lab.network import PROFILES, Lab, Machine, missing
+
+REASON = missing()
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(REASON is not None, reason=REASON or "")]
+STOPS_ITSELF = """
+import os, signal, time
+time.monotonic()
+os.kill(os.getpid(), signal.SIGSTOP)
+time.monotonic()
+"""
+
+
+@pytest.fixture
+def lab() -> Iterator[Lab]:
+    with Lab(["a"], PROFILES["lan"], machines=[Machine()]) as lab:
+        yield lab
+
+
+def starve(lab: Lab) -> None:
+    """Keep a computing thread off the host's cores for a while."""
+    program = lab.start("a", [sys.executable, "-c", STOPS_ITSELF])
+    os.waitpid(program.pid, os.WUNTRACED)
+    lab.clock.sleep(0.3)
+    program.send_signal(signal.SIGCONT)
+    assert program.wait() == 0
+
+
+def numbered_runs(lab: Lab, starved: int) -> Callable[[], int]:
+    numbers = count(1)
+
+    def run() -> int:
+        if (number := next(numbers)) <= starved:
+            starve(lab)
+        return number
+
+    return run
+
+
+@pytest.mark.parametrize("starved", [0, ATTEMPTS - 1])
+def test_the_first_run_that_was_not_starved_counts(lab, starved) -> None:
+    assert unstarved(lab, numbered_runs(lab, starved)) == starved + 1
+
+
+def test_a_benchmark_ends_if_every_attempt_is_starved(lab) -> None:
+    with pytest.raises(Starved, match="starved the lab's devices"):
+        unstarved(lab, numbered_runs(lab, ATTEMPTS))
