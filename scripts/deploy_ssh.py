@@ -70,7 +70,8 @@ class Host:
         problem = f"{self.name}: coeld needs Python 3.11 to 3.14, and none was found."
         offer = "Python 3.12 from conda-forge into /usr/local/lib/coeld"
         if not (yes or (sys.stdin.isatty() and agrees(f"{problem}\nFetch {offer}?"))):
-            raise DeployError(f"{problem} Add --yes to fetch {offer}, or name one with --python.")
+            advice = f"Agree in a terminal to fetch {offer}, or name one with --python."
+            raise DeployError(f"{problem} {advice}")
         print(f"Fetching Python on {self.name} ...")
         return self.step("fetch_python")
 

@@ -116,7 +116,7 @@ def deployed(machine: Machine) -> str:
     for program in ssh, root / "zip/scripts/deploy":
         program.chmod(0o755)
     assert machine.run("sh", "-c", "command -v curl || command -v wget || command -v git") == ""
-    assert "Add --yes" in deploy(machine)
+    assert "Agree in a terminal" in deploy(machine)
     assert "Python could not be fetched" in deploy(machine, "--yes")
     shutil.copy(MICROMAMBA, root / f"srv/micromamba-linux-{platform.machine().replace('x86_', '')}")
     machine.run("systemd-run", "python3", "-m", "http.server", "-b127.0.0.1", "-d/srv", "8099")

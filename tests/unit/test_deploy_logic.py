@@ -122,7 +122,7 @@ def test_a_host_without_a_suitable_python_gets_an_offer(boards, old_python, tmp_
     assert not succeeded
     assert said.startswith("pi1: coeld needs Python 3.11 to 3.14")
     assert said.endswith("No service was changed.")
-    assert "Add --yes to fetch Python" in said
+    assert "Agree in a terminal to fetch Python" in said
     found = python(tmp_path / "bin/python3.11", 11)
     assert deploy(boards, "3")[0]
     assert boards[0].pythons["stage"] == found
