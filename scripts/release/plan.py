@@ -15,7 +15,7 @@ OWN_STEPS = (
     *("api", "broker", "clients", "promises", "fuzz"),
     *("faults", "netlab", "installed", "native", "sim"),
 )
-DEPLOY_TESTS = "tests/installed/test_deploy.py", "tests/installed/test_deploy_upgrade.py"
+DEPLOY_TESTS = [f"tests/installed/test_deploy{each}.py" for each in ("", "_upgrade", "_rolling")]
 MANUAL = "README.md", "docs", ":!docs/benchmarks.md"
 """Tests run the commands and programs that these pages show."""
 FAULTS = "benchmarks/*.py", "tests/golden/text.txt"
