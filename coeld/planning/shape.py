@@ -32,8 +32,7 @@ from coeld.planning.quants import (
     matrix_types,
 )
 from coeld.planning.toml_file import shipped
-from coeld.settings.text_files import read_text
-from coeld.settings.toml_text import Line, parse_toml
+from coeld.settings.toml_text import Line, parse_toml, read_toml
 from coeld.sizing.facts import ModelDemand, TableDemand
 from coeld.sizing.kv_bits import family_kv_bits
 from coeld.store.caches import layer_cache, mixer_shards, state_bytes
@@ -451,7 +450,7 @@ def find_demand(model: str, store: Store) -> "ModelDemand | ShapeFile":
         folder = path if path.is_dir() else path.parent
         return from_config(read_config(folder, str(folder)), str(folder.resolve()))
     if path.suffix.lower() == ".toml":
-        return parse_shape(read_text(path), str(path))
+        return parse_shape(read_toml(path), str(path))
     raise ModelError(
         f"{model!r} is no installed model and no known shape ({', '.join(known)}). Name one of "
         "these, a shape.toml, a folder with a config.json, or hf:ORG/NAME."

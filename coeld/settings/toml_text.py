@@ -30,6 +30,10 @@ IsSet = Annotated[bool, "is set"]
 IS_SET: Final = "_is_set"
 
 BYTES_MAX: Final = 1 << 20
+LONG_KEY: Final = re.compile(
+    r"""(?<![\w-])(?:(?:[\w-]++|"[^"\n]*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+){64}"""
+)
+"""Matches a key of more than 64 parts. tomllib's time and memory grow with their square."""
 PLAIN: Final = {bool: "true or false", int: "a whole number", float: "a number"}
 TOO_LONG: Final = "the number is too long"
 MISTAKES: Final = {
@@ -263,6 +267,8 @@ def _defined_twice(text: str, number: int, is_section: bool) -> str:
 def _load(text: str, source: str) -> dict[str, Any]:
     if len(text) > BYTES_MAX:
         raise ConfigError(f"{source} is larger than {BYTES_MAX} bytes: is it the right file?")
+    if found := LONG_KEY.search(text):
+        raise ConfigError(f"{source}: {_place(text[: found.start()])}: the key has too many parts.")
     try:
         return {key: _normalized(key, value) for key, value in tomllib.loads(text).items()}
     except tomllib.TOMLDecodeError as exc:

@@ -59,3 +59,8 @@ def test_a_large_or_endless_file_is_refused(tmp_path: Path) -> None:
         load(large)
     with pytest.raises(ConfigError, match="NUL bytes"):
         load(Path("/dev/zero"))
+
+
+def test_a_key_with_very_many_parts_is_refused_with_its_line() -> None:
+    with pytest.raises(ConfigError, match=r"line 2.*too many parts"):
+        parse("\n" + "a." * 30_000 + "a = 1", "agent.toml")
