@@ -30,7 +30,7 @@ import gguf
 import numpy as np
 from msgspec import structs
 
-from benchmarks.distributed.swarm import LATE_SHARE_MAX
+from benchmarks.distributed.conditions import refusing_starved_runs
 from coeld.engine.core.request import Request
 from coeld.engine.core.sampler import Sampler, Sampling
 from coeld.engine.core.scheduler import Scheduler
@@ -262,11 +262,8 @@ def group(store: Store, name: str, count: int, args: argparse.Namespace) -> Iter
                 ask(process, addresses, args.rates)
         first = next(iter(started.values()))
         ask(first, "answers", 0, WARMING_TOKENS)
-        began_s, late_s = lab.clock.now(), lab.clock.late_s()
-        yield first
-        lost = (lab.clock.late_s() - late_s) / (lab.clock.now() - began_s)
-        if lost > LATE_SHARE_MAX:
-            print(f"threads lost {lost:.0%} of their time to the host", file=sys.stderr)
+        with refusing_starved_runs(lab):
+            yield first
 
 
 def kernels_at(speed: float) -> Kernels:

@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
+from benchmarks.distributed.conditions import unstarved
 from benchmarks.distributed.swarm import TEXT, complete, measure, request_for
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
@@ -87,8 +88,7 @@ def follow(devices: list[LabDevice], request: dict) -> None:
 
 
 def took_s(device: LabDevice, request: dict) -> float:
-    began_s = device.now()
-    measure(device, request)
+    began_s, _usage = unstarved(device.lab, lambda: (device.now(), complete(device, request)))
     return device.now() - began_s
 
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
+from benchmarks.distributed.conditions import print_layout, refusing_starved_runs
 from benchmarks.distributed.swarm import ANSWER_S_MAX, TEXT, budget_mb
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store, default_store
@@ -84,15 +85,12 @@ def swarm(
         swarm_in_lab(Path(folder), budgets, profile, model.name, **options) as devices,
     ):
         drain(devices)
-        print(devices[0].status()["node"]["routes"]["summary"], file=sys.stderr)
+        print_layout(devices[0])
         with devices[0].lab.fast_forward():
             for device in devices:
                 chat(model, 2, device, "Hello.")
-        clock = devices[0].lab.clock
-        began_s, late_s = clock.now(), clock.late_s()
-        yield devices
-        late_s, took_s = clock.late_s() - late_s, clock.now() - began_s
-        print(f"threads lost {late_s:.1f} s of {took_s:.0f} s to the host", file=sys.stderr)
+        with refusing_starved_runs(devices[0].lab):
+            yield devices
 
 
 def pause(device: LabDevice) -> None:

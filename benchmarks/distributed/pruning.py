@@ -30,9 +30,9 @@ from benchmarks.distributed.swarm import (
     PI_SPEED,
     SPEED_HELP,
     TEXT,
-    complete,
     request_for,
     swarm,
+    timed,
 )
 from coeld.engine.core.request import Request
 from coeld.engine.serving.bench.measure import TokenCollector, finish, open_local
@@ -89,7 +89,7 @@ def lab_prefills(
         return request_for(STORE, manifest, text[: 10 * tokens], tokens, 1)
 
     def prefill_s(text: str, budget: float) -> float:
-        usage = complete(device, request(text) | {"x_coeld": {"kl_budget": budget}})
+        usage = timed(device, request(text) | {"x_coeld": {"kl_budget": budget}})
         print(devices, budget, usage["prefill_s"], usage["prefill_split"], file=sys.stderr)
         return usage["prefill_s"]
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
+from benchmarks.distributed.conditions import unstarved
 from benchmarks.distributed.scaling import PREFILL_HEADROOM
 from benchmarks.distributed.swarm import (
     PI_SPEED,
@@ -78,8 +79,7 @@ def prefill(device: LabDevice, request: dict, setting: Setting) -> Prefill:
         lab.ip(name, f"route replace {SUBNET}0/24 dev {INTERFACE} {timeout}")
         with lab.inside(name):
             PROBES.write_text("0" if setting.timers is Timers.NO_PROBES else "3")
-    before = counts(lab)
-    usage = complete(device, request)
+    before, usage = unstarved(lab, lambda: (counts(lab), complete(device, request)))
     speed = usage["prompt_tokens"] / usage["prefill_s"]
     return Prefill(speed, tuple(map(sub, counts(lab), before)))
 
