@@ -99,7 +99,7 @@ class LinkMonitor:
             await wait_at_most(self._wake, EARLY_S + min(SETTLED_S, max(0, next_s - self._clock())))
 
     async def _probe(self, peer: DeviceRecord, meter: LinkMeter, worked_at_s: float) -> None:
-        meter.due_s = self._clock() + UNSETTLED_S
+        meter.due_s, meter.link_count = self._clock() + UNSETTLED_S, len(self._links)
         if (address := self._locate(peer)) is None:
             return
         try:

@@ -22,6 +22,8 @@ RATES: Final = 32
 UNSETTLED_S: Final = 2.0
 """A link that is new or seems to change is probed at this interval."""
 SETTLED_S: Final = 60.0
+LINKS_AT_FULL_RATE: Final = 8
+"""With more links, both intervals grow in proportion, so a device's probes do not."""
 CHANGE: Final = 1.5
 """A round trip that differs from the estimate by this factor may be a change."""
 
@@ -34,10 +36,16 @@ class LinkMeter:
         self._rates: deque[float] = deque(maxlen=RATES)
         self._burst_at_s = -math.inf
         self.due_s = -math.inf
+        self.link_count = 1
+        """The device measures so many links."""
 
     @property
     def known(self) -> bool:
         return len(self._rtts_us) >= SURE
+
+    @property
+    def _stretch(self) -> float:
+        return max(1, self.link_count / LINKS_AT_FULL_RATE)
 
     @property
     def _rtt_us(self) -> int:
@@ -49,7 +57,8 @@ class LinkMeter:
         placement waits for them."""
         self._rtts_us.append(rtt_us := max(1, round(rtt_s * 1e6)))
         is_settled = len(self._rtts_us) >= RECENT and 1 / CHANGE <= rtt_us / self._rtt_us <= CHANGE
-        self.due_s = now_s + (SETTLED_S if is_settled else UNSETTLED_S if self.known else 0)
+        interval_s = SETTLED_S if is_settled else UNSETTLED_S if self.known else 0
+        self.due_s = now_s + interval_s * self._stretch
 
     def delivered(self, bytes_per_s: float, now_s: float) -> None:
         """Record the rate of a burst."""
@@ -59,7 +68,9 @@ class LinkMeter:
     def wants_burst(self, worked_at_s: float) -> bool:
         """Return whether to measure the bandwidth, given the time of the last forward pass. An idle
         swarm sends only the first bursts."""
-        return len(self._rates) < SURE or worked_at_s >= self._burst_at_s + SETTLED_S
+        return (
+            len(self._rates) < SURE or worked_at_s >= self._burst_at_s + SETTLED_S * self._stretch
+        )
 
     def estimate(self, node: NodeId) -> MeasuredLink:
         """The percentile is by nearest rank, so that it is never below the recent quartile."""
