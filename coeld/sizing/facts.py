@@ -171,6 +171,8 @@ class LayerCache(NamedTuple):
     """This many lots carry each shard (coeld.sizing.shares)."""
     shared_bytes: int = 0
     """A layer of the tail keeps nothing, and reads this much of a token in its source's cache."""
+    matrix_width: int = 0
+    """An attention layer's matrices have this many weights for each value of the hidden state."""
 
     def attended(self, context_tokens: int, kv_bits: int = 16) -> tuple[int, int]:
         """Return the bytes that one token reads, and its multiply-adds."""

@@ -2,7 +2,7 @@
 
 from coeld.sizing.facts import LayerCache
 from coeld.sizing.shares import shard_count
-from coeld.store.shape import BLOCKS, Attention, DeltaNet, Mixer, ShortConv
+from coeld.store.shape import BLOCKS, Attention, DeltaNet, Mixer, ShortConv, mixer_matrices
 
 
 def mixer_shards(mixer: Mixer, block: int) -> int:
@@ -19,12 +19,14 @@ def layer_cache(mixer: Mixer, shards: int, value_bytes: int) -> LayerCache:
     if not isinstance(mixer, Attention):
         return LayerCache(shards, 0, 0, state_bytes(mixer), 0)
     token_bytes = 2 * mixer.kv_heads * mixer.head_dim * value_bytes
+    width = sum(n * k for _name, n, k in mixer_matrices(mixer, 1))
     if mixer.shares_kv:
         read = LayerCache(shards, 0, mixer.window, 0, mixer.head_dim, mixer.heads)
-        return read._replace(shared_bytes=token_bytes)
+        return read._replace(shared_bytes=token_bytes, matrix_width=width)
     index = mixer.indexer.cache(shards, value_bytes) if mixer.indexer else None
     token_bytes += index.token_bytes if index else 0
     cache = LayerCache(shards, token_bytes, mixer.window, 0, mixer.head_dim, mixer.heads, index)
+    cache = cache._replace(matrix_width=width)
     # Two ranks share such a KV head by tokens: dividing its query heads would change the sums, and
     # decode would still read the whole cache.
     # Only hybrids have such heads, and in few layers, so a second copy of their cache is small.

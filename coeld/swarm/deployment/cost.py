@@ -65,6 +65,8 @@ CANDIDATES_BYTES: Final = 40 * 8
 SUM_VALUE_COST: Final = 1200
 """In prefill, one value of an all-reduce costs as much as this many multiply-adds: packing,
 encrypting, adding and the next norm."""
+SCATTERED_ROWS_MIN: Final = 16
+"""From this many rows on, the kernels treat a batch as a prompt (PROMPT_MIN in tiles.h)."""
 HIDING_PERCENT: Final = 33
 """In prefill, a group already sends its sums during this part of its computing."""
 RANDOM_READ_BYTES: Final = 52_000
@@ -131,6 +133,7 @@ class CostModel:
         self._context_tokens = context_tokens
         self._sections = sections(self.demand)
         self._heads = cache(self._head_on)
+        self._narrow_part = cache(self._narrow_weights_part)
         self._attended = cache(self.demand.attended)
         full = (each for each in self.demand.caches if each.token_bytes and not each.window)
         self._full_attention = next(full, None)
@@ -184,12 +187,18 @@ class CostModel:
         return count * (step_ns + self.call_ns(last, coordinator)) + pass_ns
 
     def prompt_ns(
-        self, route: Sequence[StageBlocks], coordinator: NodeId, tokens: int, cached: int = 0
+        self,
+        route: Sequence[StageBlocks],
+        coordinator: NodeId,
+        tokens: int,
+        cached: int = 0,
+        chunk: int = CHUNK_TOKENS,
     ) -> int:
-        """Return the time of a prefill, in which the stages work on different batches at once."""
+        """Return the time of a prefill, in which the stages work on different batches at once. In
+        a pipeline, a batch has `chunk` tokens."""
         if not tokens:
             return 0
-        rows = min(tokens, self._batch_rows(route))
+        rows = min(tokens, self._batch_rows(route, chunk))
         full_batches, last_rows = divmod(tokens, rows)
         mean_context = cached + tokens // 2
         full = self._batch(route, coordinator, rows, mean_context)
@@ -198,11 +207,11 @@ class CostModel:
             total_ns += self._batch(route, coordinator, last_rows, mean_context).interval_ns
         return total_ns
 
-    def _batch_rows(self, route: Sequence[StageBlocks]) -> int:
+    def _batch_rows(self, route: Sequence[StageBlocks], chunk: int) -> int:
         """Return how many tokens of a prompt the engine puts in one batch."""
         if self._offloading:
             return BATCH_TOKENS_MAX
-        return min(self.demand.chunk_tokens if len(route) == 1 else CHUNK_TOKENS, BATCH_TOKENS_MAX)
+        return min(self.demand.chunk_tokens if len(route) == 1 else chunk, BATCH_TOKENS_MAX)
 
     def _batch(
         self, route: Sequence[StageBlocks], coordinator: NodeId, rows: int, context_tokens: int
@@ -318,8 +327,7 @@ class CostModel:
         context_tokens: int,
     ) -> int:
         """The ranks divide attention into shards: some heads, with their weights and KV cache."""
-        demand, layers, weights = self.demand, section.layers, section.attention_weights
-        projections_ns = self._compute_ns(nodes, section.attention_bytes, rows * weights)
+        demand, layers = self.demand, section.layers
         cache_bytes, scores = (n // len(layers) for n in self._attended(context_tokens, layers))
         work = rows * scores * SCORE_PERCENT[demand.kv_bits] // 100
         reading_ns = self._compute_ns(nodes, cache_bytes, 0)
@@ -328,12 +336,27 @@ class CostModel:
         def divided_ns(count: int, whole_ns: Iterable[int]) -> int:
             return busiest_ns(ExpertChoice(count), fractions, [ns // count for ns in whole_ns])
 
-        # A hybrid's full attention has fewer shards than its other layers. Carriers divide rows.
+        # A hybrid's full attention has fewer shards than its other layers. Carriers divide rows,
+        # but each of them reads all the weights of its shard.
         full = self._full_attention
         pieces = full.shards * min(rows, full.carriers) if full else demand.shards
-        if pieces == demand.shards:
-            return divided_ns(pieces, map(add, projections_ns, caches_ns))
-        return divided_ns(demand.shards, projections_ns) + divided_ns(pieces, caches_ns)
+        size, work = section.attention_bytes, rows * section.attention_weights
+        if full is None or pieces == full.shards == demand.shards:
+            return divided_ns(pieces, map(add, self._compute_ns(nodes, size, work), caches_ns))
+        part = self._narrow_part(section)
+        wide_ns = self._compute_ns(nodes, round(size * (1 - part)), work * (1 - part))
+        narrow_size = round(size * part) * pieces // full.shards
+        narrow_ns = map(add, self._compute_ns(nodes, narrow_size, work * part), caches_ns)
+        return divided_ns(demand.shards, wide_ns) + divided_ns(pieces, narrow_ns)
+
+    def _narrow_weights_part(self, section: Section) -> float:
+        """Return the part of a section's attention weights in layers with fewer shards."""
+        demand, layers = self.demand, section.layers
+        if not self.fleet.level:
+            return 0.0  # as 0.5.0 prices it
+        caches = demand.caches[layers.start : layers.stop]
+        width = sum(each.matrix_width for each in caches if each.shards < demand.shards)
+        return min(1.0, width * demand.hidden / max(1, len(layers) * section.attention_weights))
 
     def _experts_ns(
         self, section: Section, lots: Mapping[NodeId, int], fractions: Sequence[float], rows: int
@@ -406,14 +429,17 @@ class CostModel:
         """Return how long a group waits for the all-reduces of a pass, two in each layer.
 
         The first row costs whole all-reduces. The further rows of a prefill go as a reduce-scatter
-        and an all-gather, partly while the ranks still compute.
+        and an all-gather, partly while the ranks still compute. Those of a smaller batch, such as
+        drafts or several answers, go whole to every peer once they are computed.
         """
         one = self.all_reduce(nodes)
         count = 2 * layers
         further_sums = count * (rows - 1)
-        wire_ns = further_sums * one.wire * 2 // len(nodes)
-        all_gather_ns = wire_ns // 2 if len(nodes) > 2 else 0
-        exposed_ns = max(all_gather_ns, wire_ns - computing_ns * HIDING_PERCENT // 100)
+        exposed_ns = further_sums * one.wire
+        if rows >= SCATTERED_ROWS_MIN or not self.fleet.level:  # 0.5.0 prices all batches so
+            wire_ns = exposed_ns * 2 // len(nodes)
+            all_gather_ns = wire_ns // 2 if len(nodes) > 2 else 0
+            exposed_ns = max(all_gather_ns, wire_ns - computing_ns * HIDING_PERCENT // 100)
         multiply_adds = further_sums * sum_values(self.demand) * SUM_VALUE_COST
         return count * sum(one) + exposed_ns + max(self._compute_ns(nodes, 0, multiply_adds))
 

@@ -40,7 +40,7 @@ def test_a_small_model_gives_each_user_the_speed_of_a_whole_device(count: int) -
     assert tokens_per_s(GRANITE, count) == tokens_per_s(GRANITE, 1)
 
 
-@pytest.mark.parametrize(("count", "kept"), [(16, 0.91), (32, 0.79)])
+@pytest.mark.parametrize(("count", "kept"), [(16, 0.87), (32, 0.77)])
 def test_a_large_model_keeps_most_of_the_speed_of_four_users_on_four_devices(count, kept) -> None:
     assert tokens_per_s(QWEN, count) >= kept * tokens_per_s(QWEN, 4)
 

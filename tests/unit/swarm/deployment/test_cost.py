@@ -186,3 +186,23 @@ def test_faster_devices_or_links_never_make_a_route_dearer(seed: int) -> None:
     )
     for better in model([2 * s for s in speeds], 8, 2), model(speeds, 8, 2, FleetLink(99, 300)):
         assert all(map(le, times(better, route, "0"), times(model(speeds, 8, 2), route, "0")))
+
+
+def test_the_rows_of_a_small_batch_go_whole_to_every_peer() -> None:
+    found, stage = model([4000] * 4, 8, 8), group(0, 2, 4, 6, 8)
+    wire_ns = 2 * LAYERS * found.all_reduce("0123").wire
+    one, three, few, prompt = (found.stage(stage, rows).all_reduces for rows in (1, 3, 15, 16))
+    assert three - one > 2 * wire_ns
+    assert prompt < few
+
+
+def test_layers_with_two_shards_are_read_by_two_of_four_ranks() -> None:
+    wide, narrow = LayerCache(4, 0, 0, 100, 0), LayerCache(2, 8, 0, 0, 1, matrix_width=1000)
+    sizes = {"attention_bytes": 1000 * 1024, "shards": 4}
+
+    def attention_ns(*caches: LayerCache) -> int:
+        found = model([4000] * 4, 8, 8)
+        demand = replace(found.demand, caches=caches * (LAYERS // 2), **sizes)
+        return CostModel(replace(found.fleet, demand=demand)).stage(group(0, 2, 4, 6, 8)).attention
+
+    assert attention_ns(wide, narrow) == pytest.approx(1.5 * attention_ns(wide, wide), rel=0.01)
