@@ -5,16 +5,18 @@ layout, update carries it out, and the slot advertises the outcome in its `Model
 """
 
 from dataclasses import replace
-from typing import Final, NamedTuple
+from typing import Final
 
 from coeld.diagnosis.problems import lost_table, lost_weights, problems
-from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand, NodeConfig
 from coeld.sizing.lot_sets import from_bytes, to_bytes
-from coeld.swarm.deployment.auction import Auction, BidderState, Round
+from coeld.swarm.deployment.auction import Auction, BidderState
+from coeld.swarm.deployment.bursts import BurstMeter, Volunteer
+from coeld.swarm.deployment.chunks import ChunkChooser
 from coeld.swarm.deployment.slow_holders import changed_works, left_out
 from coeld.swarm.events import (
     Answered,
+    AnswersRunning,
     DraftHeadFound,
     Drained,
     Effect,
@@ -32,6 +34,7 @@ from coeld.swarm.events import (
     Report,
     SlotEffect,
     SlotEvent,
+    StoreChecked,
     SwapRoutes,
     TableChecked,
     Used,
@@ -43,7 +46,7 @@ from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.thresholds import RateMeter, moved
 from coeld.swarm.perception.workload import WorkloadMeter
 from coeld.swarm.snapshot import Swarm
-from coeld.swarm.summary import predict, round_summary, route_of, summary
+from coeld.swarm.summary import PlacementLog, predict, route_of
 from coeld.swarm.update.disk import Wanted, wanted
 from coeld.swarm.update.grace import grace_periods_s, graces
 from coeld.swarm.update.holdings import Holdings
@@ -65,13 +68,6 @@ PASSES_MAX: Final = 3
 """One decision repeats at most so often: a change of the own record may allow the next step."""
 
 
-class LoggedLayout(NamedTuple):
-    """Remembers which standbys of a layout the log last showed in use."""
-
-    identity: object
-    absent: frozenset[NodeId]
-
-
 class Placement:
     """Holds a model's state from the moment it is open until the engine closes it."""
 
@@ -82,10 +78,9 @@ class Placement:
         self.table = RouteTable(demand.model, None)
         self.table_at = -NEVER
         self.decode_meter = DecodeMeter()
-        self.logged: LoggedLayout | None = None
-        self.logged_winner: object = None
-        self.round: Round | None = None
-        """This was the auction's round at the last report."""
+        self.log = PlacementLog()
+        self.chunks = ChunkChooser()
+        self.volunteer = Volunteer()
 
 
 class Slot:
@@ -107,6 +102,9 @@ class Slot:
         self.due = NEVER
         self.rate_meter = RateMeter()
         self.workload_meter = WorkloadMeter()
+        self._burst_meter = BurstMeter()
+        self._is_stored = False
+        """All weights of the model are on this device's disk."""
         self.rollout = Rollout(config.drain_ms / 1000)
         self.placement: Placement | None = None
         self._decided_for: object = None
@@ -261,10 +259,17 @@ class Slot:
             auction.step(swarm, now)
         switchover.update(swarm, auction.outcome, auction.known)
 
+        in_use = switchover.layout if serving else None
+        state.volunteer.update(swarm, in_use, self._is_stored, now)
+        self._burst_meter.update(now)
+
         may_load = serving and not self.cramped
-        loads_and_drops = state.holdings.plan(switchover.wish(swarm), now, may_load)
-        self._placement_due = min(auction.due if serving else NEVER, state.holdings.due)
-        self._report(state, swarm)
+        wish = switchover.wish(swarm, state.volunteer.is_replica)
+        loads_and_drops = state.holdings.plan(wish, now, may_load)
+        timers = state.holdings.due, state.volunteer.due, self._burst_meter.due
+        self._placement_due = min(auction.due if serving else NEVER, *timers)
+        was_short = bool(state.table.missing_bytes)
+        self._out += map(Report, state.log.news(swarm, auction, switchover, was_short))
         self._send_routes(state, swarm, now)
         self._out += loads_and_drops  # after the routes, so that no route uses a dropped lot
 
@@ -272,32 +277,6 @@ class Slot:
         if still_loading and switchover.served != served_before:
             self._out.append(LoadProgress())
         self._advertise_progress(state, swarm, now)
-
-    def _report(self, state: Placement, swarm: Swarm) -> None:
-        """Log a line for each round, and whenever standby blocks come into use or go out of it."""
-        auction, switchover = state.auction, state.switchover
-        if (missing_bytes := auction.missing_bytes) and not state.table.missing_bytes:
-            missing = f"{max(1, round(missing_bytes / 1e6)):,} MB of memory are missing"
-            self._out.append(Report(f"{state.demand.name} does not fit: {missing}"))
-        if state.round and state.round is not auction.round:  # it may not have closed here
-            self._report_round(state, swarm, state.round)
-        state.round = auction.round
-        if auction.round and auction.winner is auction.best:
-            self._report_round(state, swarm, auction.round)
-        if (layout := switchover.next or switchover.layout) is None or missing_bytes:
-            return
-        absent = frozenset() if switchover.next else switchover.failover.absent & layout.holders
-        identity, before = (layout.generation, layout.primary), state.logged
-        state.logged = LoggedLayout(identity, absent)
-        was_absent = before.absent if before and before.identity == identity else frozenset()
-        if absent != was_absent and layout.blocks(absent):
-            self._out.append(Report(summary(swarm, layout, absent, was_absent - absent)))
-
-    def _report_round(self, state: Placement, swarm: Swarm, ended: Round) -> None:
-        winner = max(ended.bids.values(), key=lambda bid: bid.bid_order)
-        if state.logged_winner != (winner.generation, winner.primary):
-            self._out.append(Report(round_summary(swarm, winner, len(ended.bids))))
-        state.logged_winner = winner.generation, winner.primary
 
     def _send_routes(self, state: Placement, swarm: Swarm, now: float) -> None:
         """Give the engine the route table if it has changed. New addresses alone may wait."""
@@ -332,6 +311,8 @@ class Slot:
             prepared=prepared,
             failing=holdings.is_failing(now),
             generation=layout.generation if layout else old.generation,
+            burst_requests=self._burst_meter.advertised,
+            is_burst_replica=state.volunteer.is_replica,
         )
         if layout and not swarm.late | swarm.suspects:  # reading ahead must not end the period
             new = updated(new, graces=graces(swarm, layout, holdings))
@@ -339,6 +320,8 @@ class Slot:
             any(bid not in old.bids for bid in new.bids)
             or new.prepared not in ("", old.prepared)
             or new.failing != old.failing
+            or new.burst_requests > old.burst_requests
+            or new.is_burst_replica != old.is_burst_replica
             or holdings.is_urgent(swarm.serving(swarm.me.origin))
         )
         self.advertise(new, urgent=others_wait)
@@ -399,6 +382,12 @@ class Slot:
             case Answered():
                 self.workload_meter.count(event, now)
                 self._advertise_decode(event)
+                if self.placement:
+                    self.placement.volunteer.used(now)
+            case AnswersRunning(count):
+                self._burst_meter.count(count, now)
+            case StoreChecked(is_complete):
+                self._is_stored = is_complete
 
     def close(self) -> None:
         """Note that nothing of the model is in memory any more, and withdraw its lots and bids."""
@@ -484,6 +473,8 @@ def _route_table(state: Placement, swarm: Swarm) -> RouteTable:
         fatal_requests=fatal_requests(offer.device.relapses.deaths for offer in swarm.present),
         stopped_requests=stopped_requests(deaths),
         suspected_requests=suspected_requests(deaths),
+        chunk_sizes=state.chunks.sizes(swarm, layout, state.switchover.failover.absent),
+        is_burst_replica=state.volunteer.is_replica,
     )
 
 

@@ -5,9 +5,12 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 from coeld.ids import NodeId
+from coeld.swarm.deployment.auction import Auction, Round
+from coeld.swarm.deployment.bursts import answers_alone
 from coeld.swarm.deployment.cost import CostModel
 from coeld.swarm.deployment.fleet import fleet_of
 from coeld.swarm.snapshot import Swarm
+from coeld.swarm.update.switchover import Switchover
 from coeld.wire.layout import Layout, StageBlocks, alone, ranks, stages
 
 NAMED_MAX: Final = 8
@@ -21,12 +24,15 @@ class Prediction(NamedTuple):
 
     token_us: int
     prefill_tokens_per_s: float
+    cache_tokens: int | None = None
+    """A request must not be longer, if the layout's context length does not apply there."""
 
 
 def route_of(swarm: Swarm, layout: Layout, absent: Collection[NodeId]) -> tuple[StageBlocks, ...]:
     """Return the stages that this device's requests go through; () while there are none."""
     me = swarm.me.origin
-    if me in layout.replicas and swarm.serving(me, layout) == swarm.demand.all_lots:
+    is_loaded = swarm.serving(me, layout) == swarm.demand.all_lots
+    if (me in layout.replicas and is_loaded) or answers_alone(swarm, me):
         return alone(me, swarm.demand.layers, layout.experts)
     route = stages(layout.blocks(absent) or ())
     return route if all(n in swarm.records for stage in route for n in ranks(stage)) else ()
@@ -75,6 +81,45 @@ def summary(
     return f"layout {layout.generation} {why}: {'; '.join(parts)}"
 
 
+class PlacementLog:
+    """Yields a line for each round, and whenever standby blocks come into use or go out of it."""
+
+    def __init__(self) -> None:
+        self._round: Round | None = None
+        """This was the auction's round at the last call."""
+        self._winner: object = None
+        self._layout: object = None
+        self._absent: frozenset[NodeId] = frozenset()
+        """The log last showed the standbys of these holders of that layout in use."""
+
+    def news(
+        self, swarm: Swarm, auction: Auction, switchover: Switchover, was_short: bool
+    ) -> Iterator[str]:
+        """`was_short` says that missing memory has been reported already."""
+        if (missing_bytes := auction.missing_bytes) and not was_short:
+            missing = f"{max(1, round(missing_bytes / 1e6)):,} MB of memory are missing"
+            yield f"{swarm.demand.name} does not fit: {missing}"
+        if self._round and self._round is not auction.round:  # it may not have closed here
+            yield from self._round_lines(swarm, self._round)
+        self._round = auction.round
+        if auction.round and auction.winner is auction.best:
+            yield from self._round_lines(swarm, auction.round)
+        if (layout := switchover.next or switchover.layout) is None or missing_bytes:
+            return
+        absent = frozenset() if switchover.next else switchover.failover.absent & layout.holders
+        identity = layout.generation, layout.primary
+        was_absent = self._absent if self._layout == identity else frozenset()
+        self._layout, self._absent = identity, absent
+        if absent != was_absent and layout.blocks(absent):
+            yield summary(swarm, layout, absent, was_absent - absent)
+
+    def _round_lines(self, swarm: Swarm, ended: Round) -> Iterator[str]:
+        winner = max(ended.bids.values(), key=lambda bid: bid.bid_order)
+        if self._winner != (winner.generation, winner.primary):
+            yield round_summary(swarm, winner, len(ended.bids))
+        self._winner = winner.generation, winner.primary
+
+
 def round_summary(swarm: Swarm, winner: Layout, bids: int) -> str:
     """Describe a round in which this device has seen so many bids."""
     bidder = swarm.name(winner.bidder) if winner.bidder else "a bid"
@@ -102,6 +147,8 @@ def _devices(stage: StageBlocks, name: Callable[[NodeId], str]) -> str:
 def why_idle(swarm: Swarm, layout: Layout, node: NodeId) -> str:
     """Explain why a device that has the model open has no primary block."""
     offer = swarm.records[node]
+    if offer.model.is_burst_replica:
+        return "answers alone during a burst"
     standby = "; standby" if node in layout.devices else ""
     if offer.device.relapses.unplaced:
         return "keeps failing"

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from coeld.errors import CoeldError, EngineGone, FatalRequest
 from coeld.ids import ModelHash, NodeId
+from coeld.sizing.facts import CHUNK_TOKENS
 from coeld.sizing.lot_sets import LotSet
 from coeld.wire.deaths import STOPPED
 from coeld.wire.layout import Blocks, Layout
@@ -18,6 +19,12 @@ from coeld.wire.pruning import Schedules
 
 ACTIVE_MAX: Final = 64
 """This is the largest engine.requests_max."""
+ChunkSizes = tuple[tuple[int, int], ...]
+"""Pairs ascending lengths of prompts with the chunk that a pipeline uses up to each."""
+
+
+def chunk_for(sizes: ChunkSizes, prompt_tokens: int) -> int:
+    return next((chunk for most, chunk in sizes if prompt_tokens <= most), CHUNK_TOKENS)
 
 
 def active_max(requests_max: int, stages: int, is_per_stage: bool) -> int:
@@ -68,6 +75,10 @@ class RouteTable(Struct, frozen=True):
     suspected_requests: Mapping[int, int] = {}
     stopped_requests: frozenset[int] = frozenset()
     """coeld.wire.deaths explains these three."""
+    chunk_sizes: ChunkSizes = ()
+    is_burst_replica: bool = False
+    """This device answers alone once it holds the whole model, although the layout does not name
+    it as a replica."""
 
     def refusal(self, trace_id: int) -> CoeldError | None:
         """Return the error of a request that has met too many deaths of engines."""

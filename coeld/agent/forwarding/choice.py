@@ -9,11 +9,13 @@ import dataclasses
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import accumulate
 from typing import Final, NamedTuple
 
 from coeld.agent.forwarding.protocol import MemberLoad
 from coeld.ids import NodeId
+from coeld.swarm.deployment.bursts import answers_alone, cache_tokens
 from coeld.swarm.deployment.fleet import EQUAL_WITHIN
 from coeld.swarm.snapshot import Swarm
 from coeld.swarm.summary import Prediction, predict, route_of
@@ -28,6 +30,8 @@ CHARS_PER_TOKEN: Final = 4
 """The entry does not tokenize, because it may be slow or lack the memory."""
 ANSWER_TOKENS: Final = 256
 """An answer is assumed to have this length, unless its limit is lower."""
+ESTIMATE_MARGIN: Final = 4
+"""A request may have so many times its estimated tokens."""
 TURNS_MAX: Final = 3
 """The cache is searched for this many of a conversation's earlier prompts."""
 BATCH_SHARE: Final = 0.6
@@ -105,7 +109,10 @@ def candidates(
             others = (each for each in swarm.present if each is not offer)
             view = dataclasses.replace(swarm, present=(offer, *others))
             routes[route_of(view, layout, absent)].append(view)
-    return _leveled(dict(_best(views, layout, route) for route, views in routes.items() if route))
+    found = _leveled(dict(_best(views, layout, route) for route, views in routes.items() if route))
+    for node in filter(partial(answers_alone, swarm), found):
+        found[node] = found[node]._replace(cache_tokens=cache_tokens(swarm, node))
+    return found
 
 
 def tokens_of(encoder: Installed, texts: Sequence[str], query: str) -> int:
@@ -170,7 +177,8 @@ def by_finish(
     loads: Mapping[NodeId, MemberLoad],
     outline: RequestOutline,
 ) -> list[NodeId]:
-    """Sort the members of `loads` by when they would finish the request."""
+    """Sort the members of `loads` by when they would finish the request. Those whose memory may be
+    too small for it come last."""
     cached = {node: outline.cached_tokens(load.cached) for node, load in loads.items()}
     anywhere = max(cached.values(), default=0)
 
@@ -182,4 +190,8 @@ def by_finish(
         own_s = prompt_tokens / speed.prefill_tokens_per_s + outline.answer_tokens * token_s
         return own_s if node == me else own_s + FORWARD_S
 
-    return sorted(loads, key=lambda node: (finish_s(node), node))
+    def may_overflow(node: NodeId) -> bool:
+        most, tokens = speeds[node].cache_tokens, outline.prompt_tokens + outline.answer_tokens
+        return most is not None and most < ESTIMATE_MARGIN * tokens
+
+    return sorted(loads, key=lambda node: (may_overflow(node), finish_s(node), node))

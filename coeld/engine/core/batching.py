@@ -21,7 +21,8 @@ from typing import Final, NamedTuple
 from coeld.engine.core.request import Request
 from coeld.engine.model.batch import FUSION_TOKENS, PRIVATE
 from coeld.sizing.context import PAGE_TOKENS
-from coeld.sizing.facts import BATCH_TOKENS_MAX
+from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
+from coeld.wire.routes import ChunkSizes, chunk_for
 
 MIXED_CHUNK_TOKENS: Final = 64
 """Limits a chunk while other requests wait for their next token, and its rows of logits."""
@@ -117,6 +118,14 @@ def next_batch(
     return BatchPlan(counts, decodes + prefills, error)
 
 
+def pipeline_chunk(active: Sequence[Request], sizes: ChunkSizes) -> int:
+    """Return the chunk for the uncached tokens of all prompts together. Running answers keep the
+    stages busy themselves, and a KL budget is calibrated with whole windows of tokens."""
+    if any(request.generated or request.kl_budget or request.pruning for request in active):
+        return CHUNK_TOKENS
+    return chunk_for(sizes, sum(map(_uncached_tokens, active)))
+
+
 def is_decoding(request: Request) -> bool:
     """Return whether only its last token is left to compute, and none is in flight."""
     return request.scheduled == request.computed == len(request.tokens) - 1
@@ -154,8 +163,11 @@ def _ready_prompts(active: Sequence[Request]) -> list[Request]:
 
 def _is_long(request: Request) -> bool:
     """The replay of an interrupted answer never counts as a long prompt."""
-    uncached = len(request.prompt) - (request.stats.reused or 0)
-    return uncached > SHORT_PROMPT_TOKENS and not request.generated
+    return _uncached_tokens(request) > SHORT_PROMPT_TOKENS and not request.generated
+
+
+def _uncached_tokens(request: Request) -> int:
+    return len(request.prompt) - (request.stats.reused or 0)
 
 
 def _chunks(

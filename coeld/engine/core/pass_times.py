@@ -22,6 +22,8 @@ class PassTimes:
     """Each token of the last full chunk took this long."""
     draft_cost: float = DRAFT_COST
     """A further token in a decode pass takes this long, relative to the first."""
+    full_chunk_tokens: int = CHUNK_TOKENS
+    """A batch with so many tokens counts as a full chunk."""
     _plain_passes: int = 0
 
     def record(self, tokens: int, drafted: int, took_s: float, undisturbed: bool) -> None:
@@ -33,5 +35,5 @@ class PassTimes:
             self._plain_passes += 1
             self.token_s += max(GAIN / 2, 1 / self._plain_passes) * (took_s - self.token_s)
             self.draft_cost -= GAIN / 4 * max(0.0, self.draft_cost - DRAFT_COST)
-        elif tokens >= CHUNK_TOKENS:
+        elif tokens >= self.full_chunk_tokens:
             self.prefill_token_s = took_s / tokens

@@ -24,6 +24,7 @@ from coeld.engine.core.batching import (
     is_answering,
     is_decoding,
     next_batch,
+    pipeline_chunk,
     ready_to_open,
     stages_needed,
 )
@@ -186,6 +187,7 @@ class Scheduler:
         self._poll_images()
         stages = len(pipeline.stages)
         chunk_tokens = self._chunk_tokens(stages)
+        self.times.full_chunk_tokens = min(chunk_tokens, CHUNK_TOKENS)
         self._sharing.expects_request = self._opener.ends_soon
         while len(self._flights) < stages:
             plan = next_batch(
@@ -209,7 +211,8 @@ class Scheduler:
         if self._local.experts.held.offloaded or self._route().offloading:
             return BATCH_TOKENS_MAX  # every chunk reads the experts anew
         if stages > 1:
-            return CHUNK_TOKENS
+            table = self._board.table
+            return pipeline_chunk(self.active, table.chunk_sizes if table else ())
         token_s = self.times.prefill_token_s
         in_time = int(self._local.limits.chunk_s / token_s) if token_s else 0
         whole_pages = in_time // PAGE_TOKENS * PAGE_TOKENS

@@ -71,7 +71,8 @@ class Router:
         choices = gone | absent | avoided, gone | avoided, gone | absent, gone
         known = layout.requantized, layout.generation, layout.offloading
         stranded = layout.blocks(choices[0]) is None
-        if (self._me in layout.replicas or stranded) and self._can_answer_alone(layout):
+        is_replica = table.is_burst_replica or self._me in layout.replicas
+        if (is_replica or stranded) and self._can_answer_alone(layout):
             return Route(own, *known)
         blocks = next(filter(None, map(layout.blocks, choices)), layout.primary)
         return Route(stages(blocks), *known)

@@ -8,5 +8,5 @@ Read the modules in this order:
   to fit.
 - `price` ranks the candidates by the times of `cost`, with `network_cost` and `balance`.
 - `standby` and `context` complete the chosen layout.
-- `slow_holders` adapts it between rounds.
+- `slow_holders` and `bursts` adapt it between rounds, and `chunks` sizes its pipeline's batches.
 """

@@ -94,7 +94,7 @@ class Switchover:
         if self.layout is not None:
             self._use(swarm, self.layout)
 
-    def wish(self, swarm: Swarm) -> Wish:
+    def wish(self, swarm: Swarm, is_burst_replica: bool = False) -> Wish:
         """Return what this device should hold. It keeps its own share while it is replaced."""
         me, layout, following = swarm.me.origin, self.layout, self.next
         room_bytes = swarm.room_bytes(me)
@@ -110,8 +110,9 @@ class Switchover:
                 upcoming |= swarm.shares(following, without).get(me, 0)
         requantized = following.requantized_lots if following else layout.requantized_lots
         roomy = me in layout.holders and room_bytes >= swarm.demand.bytes_of(swarm.demand.all_lots)
-        copies_all = me in layout.replicas or (roomy and not layout.requantized)
-        computed = swarm.demand.all_lots if me in layout.replicas else needed
+        is_replica = is_burst_replica or me in layout.replicas
+        copies_all = is_replica or (roomy and not layout.requantized)
+        computed = swarm.demand.all_lots if is_replica else needed
         return Wish(
             room_bytes,
             servable_bytes,

@@ -128,13 +128,13 @@ class Copier:
             return sorted(self._retry_at_s)
 
     def follow(self, table: RouteTable) -> None:
-        placement = table.layout, table.upcoming, table.addresses, table.absent
+        fmt, me, layout = self._kv.formats[16], self._local.me, table.layout
+        is_replica = layout is None or me in layout.replicas or table.is_burst_replica
+        placement = layout, table.upcoming, table.addresses, table.absent, is_replica
         if placement == self._placement:
             return
-        fmt, me = self._kv.formats[16], self._local.me
         targets = assignments(fmt, table, me)
         assigned = targets.pop(me, 0)
-        is_replica = table.layout is None or me in table.layout.replicas
         self._kv.computed_shards = fmt.all_shards if is_replica else _computed(fmt, table, me)
         with self._lock:
             self._placement, self._targets = placement, targets

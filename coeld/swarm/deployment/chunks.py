@@ -1,0 +1,53 @@
+"""Chooses the chunk in which a pipeline prefills a short prompt. Pure.
+
+A prompt of one chunk passes the stages in turn. In smaller chunks they overlap, but each chunk
+costs calls and reads the weights again, which in a large mixture of experts outweighs the overlap.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from coeld.ids import NodeId
+from coeld.sizing.facts import CHUNK_TOKENS
+from coeld.swarm.deployment.cost import CostModel
+from coeld.swarm.deployment.fleet import fleet_of
+from coeld.swarm.snapshot import Swarm
+from coeld.wire.layout import Block, Layout, StageBlocks, ranks, stages
+from coeld.wire.routes import ChunkSizes
+
+PROMPT_TOKENS: Final = 32, 64, 128, 256, 512, 1024
+"""A chunk is chosen for prompts of up to each of these lengths. Longer ones fill any pipeline."""
+SMALL_CHUNKS: Final = 64, 32, 16
+GAIN_PERCENT: Final = 25
+"""A small chunk must be predicted to be this much faster. The cost model overrates small batches:
+it lets reading weights and multiplying them overlap fully."""
+
+
+def chunk_sizes(model: CostModel, route: Sequence[StageBlocks], coordinator: NodeId) -> ChunkSizes:
+    """Return the best chunk for each of PROMPT_TOKENS, or nothing if the route is no pipeline."""
+    found = []
+    for tokens in PROMPT_TOKENS if len(route) > 1 else ():
+        usual_ns = model.prompt_ns(route, coordinator, tokens)
+        times = {n: model.prompt_ns(route, coordinator, tokens, chunk=n) for n in SMALL_CHUNKS}
+        best = min(times, key=times.__getitem__)
+        gains = times[best] * (100 + GAIN_PERCENT) <= usual_ns * 100
+        found.append((tokens, best if gains else CHUNK_TOKENS))
+    return tuple(found)
+
+
+class ChunkChooser:
+    """Chooses the chunks of this device's requests, once for each route."""
+
+    def __init__(self) -> None:
+        self._blocks: tuple[Block, ...] | None = None
+        self._sizes: ChunkSizes = ()
+
+    def sizes(self, swarm: Swarm, layout: Layout | None, absent: Collection[NodeId]) -> ChunkSizes:
+        blocks, me = layout.blocks(absent) if layout else None, swarm.me.origin
+        if blocks != self._blocks:
+            self._blocks, self._sizes = blocks, ()
+            route, nodes = stages(blocks or ()), {me, *ranks(blocks or ())}
+            if len(route) > 1 and nodes <= swarm.records.keys():
+                fleet = fleet_of(swarm.demand, [swarm.records[node] for node in nodes])
+                self._sizes = chunk_sizes(CostModel(fleet), route, me)
+        return self._sizes
