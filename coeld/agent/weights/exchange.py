@@ -16,9 +16,11 @@ import asyncio
 import contextlib
 import fcntl
 import os
+import random
 import re
 from collections.abc import (
     AsyncIterator,
+    Awaitable,
     Callable,
     Container,
     Generator,
@@ -59,6 +61,11 @@ STREAMS: Final = 3
 """Several connections per holder keep the link busy while a finished blob is hashed and synced."""
 STREAMS_MAX: Final = 12
 """This limit on all connections bounds buffer memory; but every holder gets one."""
+CROWD_HOLDERS: Final = 9
+"""From so many holders on, blobs are fetched in random order, and also from some holders that are
+still fetching. Otherwise the device that has imported a model would send all of it to each."""
+MISS_PAUSES: Final = 10
+"""Such a holder is asked again after so many times PAUSE_S: each miss costs a new connection."""
 ATTEMPTS_MAX: Final = 5
 """A fetch gives up after this many rounds in which a connection has failed. Their time limits
 add up to DISK_STALL_S, so a holder whose disk stalls is waited for, unless others can send."""
@@ -194,9 +201,13 @@ async def fetch(
     wanted = await asyncio.to_thread(lacking, store, refs)
     await asyncio.to_thread(store.create)
     work = _FetchQueue(store, rate, [*wanted], preempted)
+    holders = [*dict.fromkeys(holders)]
+    if len(holders) >= CROWD_HOLDERS:
+        random.shuffle(work.waiting)
+        work.partners = {*random.sample(holders, min(len(holders), STREAMS_MAX))}
     full = None
     try:
-        await work.run([*dict.fromkeys(holders)])
+        await work.run(holders)
     except* DiskFull as group:
         full = group.exceptions[0]
     if full:
@@ -224,6 +235,10 @@ class _FetchQueue:
     """Records which holder lacks which blob."""
     reasons: dict[HttpPeer, str] = field(default_factory=dict)
     was_preempted: bool = False
+    partners: set[HttpPeer] = field(default_factory=set)
+    """These holders are asked again while blobs arrive, even if they have lacked some."""
+    in_flight: int = 0
+    arrived: int = 0
 
     async def run(self, holders: Sequence[HttpPeer]) -> None:
         """Fetch until no holder is left to ask, or connections have failed in ATTEMPTS_MAX
@@ -263,17 +278,34 @@ class _FetchQueue:
             while ref := self.next_for(holder):
                 self.waiting.remove(ref)
                 try:
-                    await self._fetch_blob(ref, connection)
+                    await self._counted(self._fetch_blob(ref, connection))
                 except (OSError, FetchFailed) as exc:
                     self.waiting.append(ref)
                     self.reasons[holder] = f"{holder}: {str(exc) or type(exc).__name__}"
                     if isinstance(exc, OSError):
                         return False
                     self.refused.add((holder, ref.sha256))
-                    if on_trial:
+                    if on_trial and not (holder in self.partners and await self._next_arrival()):
                         break
-                on_trial = False
+                else:
+                    on_trial = on_trial and holder in self.partners
         return True
+
+    async def _counted(self, transfer: Awaitable[None]) -> None:
+        self.in_flight += 1
+        try:
+            await transfer
+            self.arrived += 1
+        finally:
+            self.in_flight -= 1
+
+    async def _next_arrival(self) -> bool:
+        """Pause, and wait until another holder has sent a blob. Return False if none is sending."""
+        before, pauses = self.arrived, 0
+        while self.waiting and self.in_flight and (self.arrived == before or pauses < MISS_PAUSES):
+            await asyncio.sleep(PAUSE_S)
+            pauses += 1
+        return self.arrived > before and pauses >= MISS_PAUSES
 
     async def _fetch_blob(self, ref: BlobRef, connection: HttpConnection) -> None:
         """Continue or begin one blob, check it, and give it its name."""
