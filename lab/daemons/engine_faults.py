@@ -3,6 +3,7 @@
     hang    its scheduler sleeps, while it still answers pings
     spin    each pass computes for ever, in C and without the GIL
     die     it is killed in each pass
+    broken  it exits before it has started
     crash   it aborts when it samples the fifth token of a request with CRASH_SEED, and in each pass
             that has CRASH_TOKENS
     nan     its embeddings are NaN
@@ -66,6 +67,8 @@ def install(name: str) -> None:
         before(HttpConnection, "_connect", lambda *_: record("connected", "agent"))
     if "coeld.engine" not in sys.orig_argv:
         return
+    if (folder / "broken").exists():
+        os._exit(1)
     from coeld.engine.core.request import Request
     from coeld.engine.core.scheduler import Scheduler
     from coeld.engine.model.runner import Runner
