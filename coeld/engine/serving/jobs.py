@@ -1,7 +1,7 @@
 """Runs a slot's requests on its scheduler thread, as jobs.
 
 A job is a generator that yields after each short step, so that running answers continue while a
-large input is tokenized, an image is decoded or a grammar is compiled. A plain chat prompt is
+large input is tokenized, an image is decoded or a grammar is compiled. A small chat prompt is
 prepared in one step, during which this model's scheduler pauses. A job that needs the model's
 layers ends by submitting a request to the scheduler.
 """
@@ -66,6 +66,8 @@ from coeld.wire.ipc.stats import RequestCounts
 from coeld.wire.requests import REPORTED_SAMPLING, Admitted, GenerationRequest, Message
 
 DECODED_CHARS_MAX: Final = 16 << 20
+SMALL_REQUEST_BYTES: Final = 64 << 10
+"""The prompt of a larger request is built in another thread."""
 INHERITED_TOKENS: Final = 32
 """One step takes over this many tokens of an interrupted answer; each may need a grammar's mask."""
 
@@ -211,7 +213,7 @@ class JobRunner:
         if relayed and ask.date_s is None:
             ask = replace(ask, date_s=time.time())
         prepared = None
-        if ask.form or ask.tools:
+        if _may_take_long(ask):
             preparing = partial(prepare, ask, files, model.text, context, self)
             yield (future := in_background(preparing, reply.cancelled, work))
             prepared = future.result()
@@ -272,6 +274,24 @@ class JobRunner:
     def _count_request(self, prompt_tokens: int) -> None:
         self.counts.requests += 1
         self.counts.prompt_tokens += prompt_tokens
+
+
+def _may_take_long(ask: GenerationRequest) -> bool:
+    if ask.form or ask.tools:
+        return True
+    texts = (
+        ask.messages,
+        ask.prompt,
+        ask.suffix,
+        ask.files,
+        ask.documents,
+        ask.template,
+        ask.context,
+    )
+    try:
+        return len(msgspec.json.encode(texts)) > SMALL_REQUEST_BYTES
+    except (ValueError, RecursionError):  # preparing it says what is wrong
+        return False
 
 
 def _context_for(ask: GenerationRequest, own: Context) -> Context:

@@ -1,4 +1,4 @@
-"""Runs the work on a request's schemas and grammar in a thread, so that running answers go on."""
+"""Prepares a request's grammar or a large prompt in a thread, so that running answers go on."""
 
 import threading
 from collections.abc import Callable
@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from typing import Final, TypeVar
 
 from coeld.engine.core.boundary import RequestBoundary
+from coeld.engine.model.progress import PROGRESS
 from coeld.errors import Overloaded, Unavailable
 from coeld.wire.deaths import WorkItem
 from coeld.wire.ipc.failure import NO_MEMORY
@@ -31,13 +32,13 @@ def in_background(
 
     def run() -> None:
         _CANCELLED.set(cancelled)
-        with RequestBoundary(future.set_exception, work):
+        with RequestBoundary(future.set_exception, work), PROGRESS.step(), PROGRESS.waiting():
             future.set_result(function())
 
     with _STARTING:
         usual_bytes = threading.stack_size(STACK_BYTES)
         try:
-            threading.Thread(target=run, name="grammar", daemon=True).start()
+            threading.Thread(target=run, name="prepare", daemon=True).start()
         except RuntimeError:
             raise Overloaded(NO_MEMORY) from None
         finally:
@@ -46,6 +47,7 @@ def in_background(
 
 
 def stop_if_cancelled() -> None:
-    """Raises Unavailable if nobody waits for this thread's work any more."""
+    """Count progress. Raises Unavailable if nobody waits for this thread's work any more."""
+    PROGRESS.advance()
     if (cancelled := _CANCELLED.get()) and cancelled.is_set():
         raise Unavailable("The request was cancelled.")

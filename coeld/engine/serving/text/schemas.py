@@ -7,6 +7,7 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
+from coeld.engine.serving.text.background import stop_if_cancelled
 from coeld.engine.serving.text.unsafe_numbers import is_costly_divisor
 from coeld.engine.serving.text.validation import SchemaParts, problem
 from coeld.errors import BadRequest
@@ -25,6 +26,7 @@ SEARCHED_MAX: Final = 500
 
 def mapped(schema: Any, change: Callable[[Schema, str], Schema], path: str = "#") -> Any:
     """Return a copy with `change(subschema, path)` applied to every subschema, innermost first."""
+    stop_if_cancelled()
     path = path[:PATH_CHARS_MAX]
     if isinstance(schema, list):
         return [mapped(one, change, f"{path}/{index}") for index, one in enumerate(schema)]

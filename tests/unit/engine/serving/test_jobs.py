@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from coeld.engine.model.activity import Activity
 from coeld.engine.serving.conversations.recall import Recall
 from coeld.engine.serving.conversations.turns import TurnTracker
-from coeld.engine.serving.jobs import JobRunner
+from coeld.engine.serving.jobs import SMALL_REQUEST_BYTES, JobRunner
 from coeld.engine.serving.text import validation
 from coeld.wire.ipc.commands import Generate
 from coeld.wire.ipc.failure import Failure
@@ -48,10 +48,10 @@ class Engine:
         self.jobs.model = asked.model
         self.jobs.turns = TurnTracker(asked.model.text, Recall(None, 0), False)
 
-    def start(self, name: str, form: OutputFormat | None = None) -> None:
+    def start(self, name: str, form: OutputFormat | None = None, **fields) -> None:
         relayed = Relayed(context_tokens=256, image_pixels_max=0)
         ask = GenerationRequest(prompt=tuple(PROMPT), max_tokens=4, form=form, relayed=relayed)
-        self.jobs.submit(Generate(0, name, ask))
+        self.jobs.submit(Generate(0, name, replace(ask, **fields)))
         self.step()
 
     def step(self) -> None:
@@ -82,6 +82,14 @@ def test_answers_go_on_while_a_schema_compiles_and_it_stops_with_its_client(devi
     may_go_on.set()
     engine.step()
     assert (len(compiled), engine.payloads("schema")) == (1, [])
+
+
+def test_a_large_request_is_prepared_beside_the_scheduler(device) -> None:
+    engine = Engine(device(A))
+    engine.start("large", template={"unused": "a" * SMALL_REQUEST_BYTES})
+    assert engine.payloads("large") == []
+    engine.step()
+    assert isinstance(engine.payloads("large")[-1], Done)
 
 
 @pytest.mark.parametrize("shape", ["chain", "Lark chain"])
