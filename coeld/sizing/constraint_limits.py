@@ -22,8 +22,9 @@ class Limit(NamedTuple):
             raise PastLimit(f"exceeds the limit of {self.most} {self.what}. {self.advice}.")
 
 
-SCHEMA_DEPTH: Final = Limit(1000, "nested subschemas, with references followed", "Flatten it")
-"""The stack overflows from about 1,650."""
+SCHEMA_DEPTH: Final = Limit(900, "nested subschemas, with references followed", "Flatten it")
+"""The list of fields for the prompt meets Python's recursion limit near 1,000, and llguidance
+overflows its stack from about 1,650."""
 SUBSCHEMAS: Final = Limit(30_000, "subschemas in a request", "Leave out what is not needed")
 PROPERTIES: Final = Limit(4096, "properties in one object", "Group them in nested objects")
 PATTERN_PROPERTIES: Final = Limit(100, "patternProperties in one object", "Combine the patterns")

@@ -66,12 +66,12 @@ def _alternatives(count: int) -> str:
 
 
 SHAPES: dict[str, tuple[str, Callable[[int], Any], int, int]] = {
-    "chain": ("json_schema", chain, 499, 500),
+    "chain": ("json_schema", chain, 449, 450),
     "chain of unions": (
         "json_schema",
         lambda count: linked(count, lambda one: {"anyOf": [one, {"type": "null"}]}),
-        499,
-        500,
+        449,
+        450,
     ),
     "doubling": ("json_schema", doubling, 13, 14),
     "properties": ("json_schema", wide_object, 4096, 4097),

@@ -68,7 +68,7 @@ DEEP_SCHEMAS = {
 
 @pytest.mark.parametrize("name", DEEP_SCHEMAS)
 def test_a_chain_is_found_in_every_spelling_of_a_reference(name: str) -> None:
-    with pytest.raises(BadRequest, match="1000 nested subschemas"):
+    with pytest.raises(BadRequest, match="900 nested subschemas"):
         check("json_schema", DEEP_SCHEMAS[name])
 
 
@@ -90,7 +90,7 @@ DEEP_GRAMMARS = {
 
 @pytest.mark.parametrize("name", DEEP_GRAMMARS)
 def test_a_chain_is_found_in_every_spelling_of_a_grammar(name: str) -> None:
-    with pytest.raises(BadRequest, match=r"limit of 1[05]00 nested"):
+    with pytest.raises(BadRequest, match=r"limit of (900|1500) nested"):
         check("grammar", DEEP_GRAMMARS[name])
 
 
