@@ -30,11 +30,11 @@ class Exchange(ABC):
 
     @abstractmethod
     def begin(self, ident: str, now_s: float, model: str) -> None:
-        """`model` is going to answer."""
+        """`model` is going to answer, or is an alias whose target `change_model` names."""
 
     @abstractmethod
     def change_model(self, model: str) -> None:
-        """Another model is going to answer. There has been no output yet."""
+        """This target of the alias answers. There has been no output yet."""
 
     @abstractmethod
     def take(self, event: AnswerEvent) -> bytes:

@@ -99,6 +99,8 @@ class TargetChoice:
         model = self._residency.models.get(name)
         if model is None or model.kind != "chat":
             raise NoModel("no running device has it. Wake one, or install it: `coeld model add`.")
+        if self._failures and name in self._fallbacks.lost:
+            raise NotCovered(f"{self._fallbacks.why_unusable(name)}.")
         if name not in self._residency.residents:
             self._check_worth_opening(model)
         return model
@@ -106,8 +108,6 @@ class TargetChoice:
     def _check_worth_opening(self, model: Installed) -> None:
         """Opening a model may unload the one that has just refused the request, with all that it
         has cached. Raises CoeldError unless there is a reason to expect an answer."""
-        if self._failures and model.name in self._fallbacks.lost:
-            raise NotCovered(f"{self._fallbacks.why_unusable(model.name)}.")
         for name, refusal in self._refusals.items():
             if isinstance(refusal, ContextTooLong):
                 if (tokens := self._context_tokens(model)) <= _context_of(refusal):

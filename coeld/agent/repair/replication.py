@@ -47,7 +47,7 @@ class Replication:
         self.damaged_manifests: set[str] = set()
         self._missing: dict[str, tuple[Release, list[BlobRef]]] = {}
         """Lists, by model, the files that were deleted as damaged and have not come back."""
-        self._copied: set[Release] = set()
+        self._copied: dict[str, Release] = {}
         """These fallbacks were found to be complete here."""
         self._copying: dict[str, AnyManifest] = {}
         """Caches the manifests of the other fallbacks."""
@@ -116,7 +116,7 @@ class Replication:
         elif own and name in self._missing and name not in self._node.residency.residents:
             await self._fetch(own, self._missing[name][1])
             log.info("the damaged files of %s were fetched again", name)
-        elif self._is_fallback(name) and not (own and served.release in self._copied):
+        elif self._is_fallback(name) and not (own and self._copied.get(name) == served.release):
             await self._copy_fallback(served)
 
     def _is_fallback(self, name: str) -> bool:
@@ -125,7 +125,7 @@ class Replication:
         return is_listed and name in residency.models and not residency.models[name].dimensions
 
     def _forget_former_fallbacks(self) -> None:
-        for notes in self._copying, self.unstored, self._transfers.claims:
+        for notes in self._copied, self._copying, self.unstored, self._transfers.claims:
             for name in [name for name in notes if not self._is_fallback(name)]:
                 del notes[name]
 
@@ -153,13 +153,13 @@ class Replication:
         elif refs or not self._own(name):
             return
         self._transfers.claims[name] = 0
-        self._copied.add(served.release)
+        self._copied[name] = served.release
         del self._copying[name]
 
     async def _make_room_for(self, fallback: str, size_bytes: int) -> None:
         """Raises ModelError."""
         if size_bytes:
-            await self._require_room(0)
+            await self._require_writable()
         if missing_bytes := await self._transfers.claim(fallback, size_bytes):
             self.unstored[fallback] = missing_bytes
             raise self._disk_full(size_bytes)
@@ -205,10 +205,13 @@ class Replication:
 
     async def _require_room(self, size_bytes: int) -> None:
         """Raises ModelError before a download that could not be saved."""
-        if await asyncio.to_thread(is_read_only, self._library.root):
-            raise ModelError("the store is read-only.")
+        await self._require_writable()
         if size_bytes and size_bytes > await self._transfers.room_bytes():
             raise self._disk_full(size_bytes)
+
+    async def _require_writable(self) -> None:
+        if await asyncio.to_thread(is_read_only, self._library.root):
+            raise ModelError("the store is read-only.")
 
     def _disk_full(self, size_bytes: int) -> DiskFull:
         limits = self._transfers.disk_settings

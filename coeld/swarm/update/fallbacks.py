@@ -5,8 +5,8 @@ follows from the records, so all members rank alike.
 
 An alias is *active* on a device that has it as its default or has had a request for it, until it is
 unloaded. That device wants its best target open, and also the one that the small devices could
-serve alone. It gossips a target that the swarm keeps losing as *postponed*, which makes it
-unusable. So do weights that cannot be loaded (coeld.swarm.update.target_faults).
+serve alone. It gossips a target that the swarm keeps losing as *postponed*. Such a target is
+unusable, and so is one whose weights cannot be loaded (coeld.swarm.update.target_faults).
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence

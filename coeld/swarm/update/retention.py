@@ -95,17 +95,14 @@ class Retention:
     def _find_cramped(
         self, opened: Models, selected: Collection[str], records: Records
     ) -> set[str]:
-        def is_cramped(model: Installed) -> bool:
-            is_short = _lacks_memory(model, able, lambda r: offer_for(model.name, r).budget_bytes)
-            return is_short and not missing_bytes(model, able)
-
+        """Shares can be too small only while members are expected back, or a model is closing."""
         if not self._fallbacks.aliases:
             return set()
         anywhere = {slot.versions.name for record in records for slot in record.models}
         if not (self._fallbacks.departed or anywhere.difference(selected, [""])):
             return set()
         able = running(records)
-        return {name for name, model in opened.items() if name in selected and is_cramped(model)}
+        return {name for name in selected if name in opened and _is_cramped(opened[name], able)}
 
     def _is_too_large(self, name: str, opened: Models, records: Records) -> bool:
         """Return whether a model would lack memory even in the shares that it is about to get."""
@@ -123,6 +120,12 @@ class Retention:
 
 def _first(record: DeviceRecord, others: Iterable[DeviceRecord]) -> Records:
     return record, *(other for other in others if other.origin != record.origin)
+
+
+def _is_cramped(model: Installed, records: Records) -> bool:
+    """Return whether the devices could serve a model, but not within its present shares."""
+    is_short = _lacks_memory(model, records, lambda r: offer_for(model.name, r).budget_bytes)
+    return is_short and not _lacks_memory(model, records, lambda r: r.memory_budget_bytes)
 
 
 def _lacks_memory(
