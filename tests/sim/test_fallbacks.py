@@ -8,6 +8,7 @@ from coeld.swarm.deployment.triggers import GRACE_S
 from coeld.swarm.events import ResourcesSampled, UnloadRequested
 from coeld.swarm.update.fallbacks import OUTAGE_S
 from coeld.swarm.update.target_faults import LOSSES_MAX, STEADY_S
+from coeld.wire.demand import Priority
 from lab.sizes import sized
 from tests.harness.simulated_demand import DemandWorld, model
 
@@ -118,6 +119,23 @@ def test_an_answer_that_has_lost_the_desktop_does_not_displace_the_fallback() ->
     request = world.ask("house")
     assert (request.name, request.began) == ("small", request.came)
     assert world.open_models() == {"large", "small"}
+
+
+def test_an_answer_that_the_fallback_finishes_does_not_outrank_the_large_model() -> None:
+    world = house(budgets_mb=ONE_FITS)
+    board, desktop = world.all
+
+    def priorities() -> dict[str, Priority]:
+        return {want.name: want.priority for want in board.node.perception.me.wants}
+
+    world.crash(desktop)
+    world.run(5)
+    world.ask("house", answer_s=60)
+    world.run(10)
+    assert priorities() == {"small": Priority.WARM}
+    world.start(desktop)
+    world.run(5)
+    assert priorities() == {"large": Priority.DEFAULT, "small": Priority.FALLBACK}
 
 
 @pytest.mark.parametrize(

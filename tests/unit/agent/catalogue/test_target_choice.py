@@ -2,11 +2,12 @@
 
 import asyncio
 from collections import Counter
+from collections.abc import Callable
 
 import pytest
 from msgspec.structs import replace
 
-from coeld.agent.catalogue.target_choice import Answers, TargetChoice
+from coeld.agent.catalogue.target_choice import POLL_S, Answers, TargetChoice
 from coeld.errors import (
     BadRequest,
     CoeldError,
@@ -28,20 +29,20 @@ from tests.harness.simulated_demand import model
 BOTH_OPEN, LARGE_OPEN, SMALL_OPEN = 3000, 2100, 500
 """These budgets in MB decide which models are open."""
 ANSWER = [Admitted(1), TextDelta("Hi")]
-Script = list[AnswerEvent | CoeldError] | CoeldError
-"""A model yields or raises these. A bare error is raised before the request is queued."""
+Step = AnswerEvent | CoeldError | Callable[["Request"], None]
+Script = list[Step] | CoeldError
+"""A model yields events and raises errors. After calling a function, it is silent for a while.
+A bare error is raised before the request is queued."""
 
 
 class Request:
     def __init__(self, budget_mb: int, small_tokens: int = 1024, **scripts: Script) -> None:
         large = replace(sized(model("large", 50)), context_tokens=4096)
         small = replace(sized(model("small", 10)), context_tokens=small_tokens, can_insert=True)
-        residency = Residency(Fallbacks(SpeedPredictor))
+        self.residency = residency = Residency(Fallbacks(SpeedPredictor))
         residency.take(StoreListed((large, small), "house", True), 0)
         residency.take(SharedTableChanged(fallback_aliases={"house": ("large", "small")}), 0)
-        record = DeviceRecord("0" * 16, 1, 1, data_port=1, memory_budget_bytes=budget_mb * 10**6)
-        for _ in range(2):
-            residency.step([record], ready=range(2), now=0)
+        self.set_memory(budget_mb)
         self._scripts, self.fallbacks_used = scripts, Counter[str]()
         self.queued_for: list[str] = []
         self.seen: list[AnswerEvent | str | None] = []
@@ -52,6 +53,11 @@ class Request:
             "house", "me/house", residency, context_tokens, emit, self.fallbacks_used
         )
         asyncio.run(self._run(choice))
+
+    def set_memory(self, budget_mb: int) -> None:
+        record = DeviceRecord("0" * 16, 1, 1, data_port=1, memory_budget_bytes=budget_mb * 10**6)
+        for _ in range(2):
+            self.residency.step([record], ready=range(2), now=0)
 
     async def _run(self, choice: TargetChoice) -> None:
         try:
@@ -65,12 +71,16 @@ class Request:
             raise script
         return self._play(target.name, script)
 
-    async def _play(self, name: str, script: list[AnswerEvent | CoeldError]) -> Answers:
+    async def _play(self, name: str, script: list[Step]) -> Answers:
         self.queued_for.append(name)
         for step in script:
             if isinstance(step, CoeldError):
                 raise step
-            yield step
+            if callable(step):
+                step(self)
+                await asyncio.sleep(2 * POLL_S)  # timers fire in order, so the choice looks first
+            else:
+                yield step
 
 
 def too_long(context_tokens: int) -> ContextTooLong:
@@ -88,6 +98,20 @@ def test_the_model_is_named_only_when_it_has_a_token() -> None:
     request = Request(BOTH_OPEN, large=[Admitted(7), NotCovered("its device is off")])
     assert request.seen == [Admitted(7), Admitted(1), "small", TextDelta("Hi")]
     assert (request.error, request.fallbacks_used["house"]) == (None, 1)
+
+
+def test_a_waiting_request_leaves_a_model_that_has_lost_its_memory() -> None:
+    request = Request(BOTH_OPEN, large=[lambda each: each.set_memory(SMALL_OPEN), *ANSWER])
+    assert request.queued_for == ["large", "small"]
+
+
+def test_a_waiting_request_keeps_its_model_when_the_alias_is_removed() -> None:
+    def remove_alias(request: Request) -> None:
+        request.residency.take(SharedTableChanged(), 0)
+        request.set_memory(SMALL_OPEN)
+
+    request = Request(SMALL_OPEN, small=[remove_alias, *ANSWER])
+    assert (request.queued_for, request.error) == (["small"], None)
 
 
 @pytest.mark.parametrize("error", [Overloaded("busy"), BadRequest("too hot", "temperature")])
