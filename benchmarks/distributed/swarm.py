@@ -69,7 +69,6 @@ PI_SPEED = 0.75
 """This share of a recent server's core decodes at least as fast as a Raspberry Pi 5."""
 SPEED_HELP = "of each device, in host cores; a Pi 5 is 11.4 over the GB/s of one core's decode"
 ANSWER_S_MAX = 240.0
-LATE_SHARE_MAX = 0.02
 TEXT = driver.ROOT / "tests/golden/text.txt"
 
 

@@ -8,8 +8,8 @@ from itertools import count
 
 import pytest
 
-from benchmarks.distributed.conditions import ATTEMPTS, Starved, unstarved
 from lab.network import PROFILES, Lab, Machine, missing
+from lab.network.starvation import ATTEMPTS, Starved, unstarved
 
 REASON = missing()
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(REASON is not None, reason=REASON or "")]

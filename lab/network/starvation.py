@@ -1,0 +1,48 @@
+"""Refuses measurements during which the host did not keep up with a dilated lab.
+
+A device's thread may fall 20 ms behind the lab's clock at no cost (native/dilate.c).
+Any further wait for a host core counts as the device's own time, and so makes it seem slower.
+"""
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TypeVar
+
+from lab.network.lab import Lab
+
+LATE_SHARE_MAX = 0.02
+"""A run is starved if its threads together lose more than this share of its time to the host."""
+ATTEMPTS = 3
+
+Result = TypeVar("Result")
+
+
+class Starved(SystemExit):
+    """Ends a benchmark without figures, because they would describe the host's load."""
+
+
+@contextmanager
+def refusing_starved_runs(lab: Lab) -> Iterator[None]:
+    """Raises Starved after the block if the host has starved the devices in it."""
+    began_s, late_before_s = lab.clock.now(), lab.clock.late_s()
+    yield
+    took_s, late_s = lab.clock.now() - began_s, lab.clock.late_s() - late_before_s
+    if late_s > LATE_SHARE_MAX * took_s:
+        raise Starved(
+            f"The host starved the lab's devices: their threads lost {late_s:.2f} s in a run of "
+            f"{took_s:.2f} s at a dilation of {lab.clock.factor:g}, so that run is not reported. "
+            "Stop other programs, or give the lab more dilation or slower devices."
+        )
+
+
+def unstarved(lab: Lab, measure: Callable[[], Result]) -> Result:
+    """Return the first result of `measure` that was not starved. Raises Starved after ATTEMPTS."""
+    for _ in range(ATTEMPTS - 1):
+        try:
+            with refusing_starved_runs(lab):
+                return measure()
+        except Starved as starved:
+            print(f"{starved} Trying again.", file=sys.stderr)
+    with refusing_starved_runs(lab):
+        return measure()
