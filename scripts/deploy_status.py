@@ -25,6 +25,10 @@ def present(report: Report) -> dict[str, str]:
     return {one["node"]: one["name"] for one in members if one["status"] == "alive"}
 
 
+def is_removed(report: Report) -> bool:
+    return bool(report["status"]["network"]["excluded_by"])
+
+
 def has_running_answers(report: Report) -> bool:
     """`requests` lists what the host has received, and its engine counts what it coordinates."""
     stats = report["status"]["engine"]["stats"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import argparse
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NoReturn
 
 import deploy_ssh
@@ -193,9 +193,8 @@ class RollingUpgrade:
         else:
             report = self._drain(host, progress)
             if not host.saved:
-                host.saved = host.step(
-                    "save", served=status.served_models(report) if report else []
-                )
+                served = status.served_models(report) if report else []
+                host.saved = host.step("save", served=served)
             progress(f"restarting with coeld {host.staged['version']} ...")
             host.step("switch")
         self._wait_until_back(host, progress)
@@ -250,21 +249,19 @@ class RollingUpgrade:
         share too, as seen by every host that worked with it."""
         if problem := self._check(host):
             return problem
+        if host not in (reports := self._reports()):
+            return "the service does not answer."
+        if status.is_removed(reports[host]):
+            return ""
         node, served = host.saved["node"], host.saved["served"]
-        views = self._views(host)
+        views = reports[host], *_witnesses(host, _peers(host, reports))
         return next((each for view in views for each in status.unserved(view, node, served)), "")
 
     def _check(self, host: Host) -> str:
         """A member that no other host sees either has gone away by itself, for example to sleep."""
-        views = self._views(host)
-        witnesses = (view for view in views if status.node_of(view) != host.saved["node"])
-        seen = {node for view in witnesses for node in status.present(view)}
+        witnesses = _witnesses(host, self._reports().values())
+        seen = {node for report in witnesses for node in status.present(report)}
         return host.step("check", away=sorted({*host.saved["present"]} - seen) if seen else [])
-
-    def _views(self, host: Host) -> list[Report]:
-        """Return the reports of the hosts that worked with this one, and its own."""
-        reports = self._reports().values()
-        return [each for each in reports if status.node_of(each) in host.saved["present"]]
 
     def _reports(self) -> dict[Host, Report]:
         """A host that cannot be reached is left out here, and fails when its turn comes."""
@@ -283,6 +280,12 @@ def _peers(host: Host, reports: dict[Host, Report]) -> list[Report]:
     members = status.present(reports[host])
     others = (report for other, report in reports.items() if other is not host)
     return [report for report in others if status.node_of(report) in members]
+
+
+def _witnesses(host: Host, reports: Iterable[Report]) -> list[Report]:
+    """Select the reports of the other hosts that worked with this one before its restart."""
+    others = {*host.saved["present"]} - {host.saved["node"]}
+    return [report for report in reports if status.node_of(report) in others]
 
 
 def _restart_obstacle(host: Host, reports: dict[Host, Report]) -> str:

@@ -150,3 +150,10 @@ def test_a_failed_upgrade_is_undone_board_by_board(scene: Scene) -> None:
     assert restarts(going_back) == ["pi2", "pi1"]
     assert "All run their previous version again" in said
     assert versions(scene.all) == {scene.baseline_version}
+
+
+def test_the_command_ends_with_the_findings_of_the_doctor(scene: Scene) -> None:
+    board = scene.boards.boards[1]
+    board.type("sudo rm -r /var/log/journal && sudo systemctl restart systemd-journald")
+    findings = scene.boards.deploy(scene.baseline).partition("Findings")[2]
+    assert "\npi2.local: the log is kept only in memory" in findings

@@ -85,4 +85,6 @@ def test_an_upgrade_keeps_the_gpu_setting_with_its_packages(network: Lan) -> Non
     board.type("/usr/local/lib/coeld/releases/3-*/bin/python -c 'import onnxruntime_ep_webgpu'")
     assert board.type("systemctl show --value -p PrivateDevices coeld") == "no"
     assert board.status()["engine"]["gpu"]["state"] != "off"
-    assert "this device has 3, pi1 has 2" in board.type("coeld status")
+    said = " ".join(board.type("coeld status").split())
+    assert "3 on this device" in said
+    assert "2 on pi1" in said

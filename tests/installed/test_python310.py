@@ -125,7 +125,7 @@ def deployed(machine: Machine) -> str:
 
 
 def test_deploy_fetches_a_newer_python_and_goes_on(machine: Machine, deployed: str) -> None:
-    assert deployed.endswith("No model is installed."), deployed
+    assert "orin: unavailable: No model is installed." in deployed, deployed
     machine.run("usermod", "-aG", "coeld", "anna")
     machine.run("coeld", "model", "add", "/tiny.gguf")
     assert ask(machine)

@@ -230,6 +230,17 @@ def test_a_member_that_falls_asleep_meanwhile_is_no_failure(boards) -> None:
     assert "Members that are not named keep their version: pi3." in said
 
 
+@pytest.mark.parametrize("removed", [0, 2])
+def test_a_removal_during_the_upgrade_is_no_failure(boards, removed) -> None:
+    def remove() -> None:
+        boards[removed].depart("pi2")
+        boards[removed].routes.covered = 0
+
+    boards[0].after["switch"] = remove
+    assert "Going back" not in deploy(boards, "3", NO_WAIT)[1]
+    assert versions(boards) == {"3"}
+
+
 def test_a_member_that_only_the_upgraded_host_misses_is_a_failure(boards) -> None:
     boards[0].after["switch"] = lambda: setattr(boards[0], "swarm", boards[:1])
     assert "pi1: it does not see pi2, pi3" in deploy(boards[:2], "3", NO_WAIT)[1]
