@@ -112,7 +112,7 @@ def scene(tmp_path_factory: pytest.TempPathFactory, granite_store: Store) -> Ite
         nodes = {board.status()["node"]["me"] for board in boards}
         until(
             lambda: paused.status()["node"]["routes"]["primary"].keys() == nodes,
-            within_s=SETTLE_S,
+            within_s=2 * SETTLE_S,  # a first layout from noisy measurements lasts five minutes
             poll_s=1,
         )
         yield Scene(network, wheel.name)
