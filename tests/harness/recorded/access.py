@@ -6,11 +6,13 @@ All connections use loopback. A proxy's header makes the daemon treat one as ano
 import base64
 
 from tests.harness.recorded.client import RecordingClient
-from tests.harness.recorded.programs import MESSAGES
+from tests.harness.recorded.programs import MESSAGES, SHORT
 
 REMOTE = {"X-Forwarded-For": "192.168.1.20"}
 PAGE = {"Origin": "https://chat.example"}
-CHAT = {"model": "tiny", "messages": MESSAGES, "max_tokens": 2, "stream": False}
+GREEDY = {"temperature": 0, "options": SHORT}
+"""A sampled answer may be empty, and would then lack some fields."""
+CHAT = {"model": "tiny", "messages": MESSAGES, "max_tokens": 2, "stream": False} | GREEDY
 CHAT_ROUTES = "POST /v1/chat/completions", "POST /v1/messages", "POST /api/chat"
 COPY = {"source": "tiny", "destination": "by-key"}
 
