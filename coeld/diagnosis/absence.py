@@ -85,12 +85,16 @@ def _away_advice(
         check = f"To use {replaced[0]} again, wake {names}."
     if is_cut_off(status):
         return f"{OWN_NETWORK} {check}", ""
-    port_open = {path.node for path in status.network.paths if path.address} - _stopped(status)
-    if hung := [one for one in missing if one.node in port_open]:
+    port_open = {path.node for path in status.network.paths if path.address}
+    reached = [one for one in missing if one.node in port_open]
+    broker_advice = unshared_broker_advice(status) if reached else ""
+    if hung := [one for one in reached if one.node not in _stopped(status)]:
         advice = (
             f"The port of {names_text(hung)} is open, but coeld does not reply: restart it there."
         )
-        return f"{advice} {unshared_broker_advice(status)}".rstrip(), ""
+        return f"{advice} {broker_advice}".rstrip(), ""
+    if broker_advice:  # it may have been stopped to change its settings
+        return f"{check} {broker_advice}", ""
     if replaced or missing[1:] or state == "unavailable" or not status.network.encrypted:
         return check, ""
     advice = f"{check} Only if it is gone for good, remove it from the swarm:"
