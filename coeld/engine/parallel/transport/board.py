@@ -5,7 +5,6 @@ import time
 
 from coeld.engine.model.limits import Clock
 from coeld.errors import NotCovered
-from coeld.store.store import size_text
 from coeld.wire.routes import RouteTable
 
 
@@ -48,8 +47,9 @@ class RouteBoard:
 
 def not_covered(missing_bytes: int) -> NotCovered:
     """Return the error for a swarm that is too small for the model."""
+    missing_mb = max(1, round(missing_bytes / 1e6))
     return NotCovered(
-        f"The devices of this swarm cannot hold the whole model: {size_text(missing_bytes)} of "
+        f"The devices of this swarm cannot hold the whole model: {missing_mb:,} MB of "
         "memory are missing. Bring a device back, or add one; answers work again as soon as it "
         "fits. `coeld status` names the cause.",
         missing_bytes,

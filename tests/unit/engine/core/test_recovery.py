@@ -78,7 +78,7 @@ def test_the_wait_begins_anew_whenever_the_swarm_comes_further_and_has_an_end(
 def test_an_uncovered_layer_fails_with_the_missing_bytes(lacking) -> None:
     impatient(lacking)
     lacking.follow(replace(table([lacking]), missing_bytes=70))
-    with pytest.raises(NotCovered, match="70 bytes") as caught:
+    with pytest.raises(NotCovered, match=" 1 MB of memory") as caught:
         lacking.answer()
     assert caught.value.missing_bytes == 70
 
