@@ -15,6 +15,7 @@ from coeld.agent.api.exchange import Exchange, json_line
 from coeld.agent.api.failures import as_ollama, failure
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
 from coeld.agent.api.openai.answer import logprob_json, omissions
+from coeld.agent.api.openai.attachments import ATTACHMENTS_MAX
 from coeld.agent.api.openai.budgets import without_nested_budgets
 from coeld.agent.api.openai.ignored import others, report, undeclared
 from coeld.agent.api.openai.messages import paragraphs
@@ -242,6 +243,7 @@ def _message(turn: dict[str, Any]) -> dict[str, Any]:
     if images := message.pop("images", None):
         if not isinstance(images, list) or not all(isinstance(one, str) for one in images):
             raise BadRequest("images must be a list of base64 strings.", "images")
+        images = images[: ATTACHMENTS_MAX + 1]  # one too many is enough for the refusal
         parts = [{"type": "image_url", "image_url": one} for one in images]
         message["content"] = [*parts, {"type": "text", "text": message["content"]}]
     return message
