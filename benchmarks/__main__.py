@@ -19,6 +19,7 @@ BENCHMARKS = {
     "distributed.rpc": "one, two and four devices, beside llama.cpp's RPC back end (root)",
     "distributed.sharing": "two daemons on a core each, beside one with two threads",
     "distributed.scaling": "what two and four devices gain over one (root)",
+    "distributed.users": "total and per-user speed on 1 to 64 devices; with --lab, measured (root)",
     "distributed.drafts": "what a draft head gains, and where a pass's time goes (root)",
     "distributed.penalties": "what the default presence and repetition penalties cost a group",
     "distributed.all_reduce": "what all-reduces cost in real time, beside another checkout",

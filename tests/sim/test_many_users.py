@@ -10,7 +10,7 @@ from coeld.swarm.deployment.triggers import DRIFT_S
 from coeld.wire.copying import updated
 from coeld.wire.layout import stages
 from coeld.wire.workload import DEFAULT_WORKLOAD
-from lab.simulation.crowds import planned_world, set_users, slowest_tokens_per_s
+from lab.simulation.crowds import CONFIG, planned_world, set_users, slowest_tokens_per_s
 from lab.simulation.fleets import settle
 from lab.simulation.simulated import Device, World, unbroken
 
@@ -67,6 +67,7 @@ def test_as_many_users_as_devices_get_the_planned_speed(model: str, count: int) 
     world = pis(model, count)
     core, before = participants(world), slowest_tokens_per_s(world, count)
     use(world, count)
+    world.run(5 * CONFIG.heartbeat_ms / 1000)  # loaded replicas announce themselves in heartbeats
     assert core < participants(world) == world.layout.holders | {*world.layout.replicas}
     usage = Workload(summary=DEFAULT_WORKLOAD._replace(users=count))
     planned = forecast(world.demand, read_fleet(f"{count}xraspberry-pi-5"), usage)
