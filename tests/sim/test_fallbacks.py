@@ -103,6 +103,24 @@ def test_a_request_for_the_absent_model_is_refused_and_leaves_the_fallback_alone
     assert world.open_models() == {"large", "small"}
 
 
+def test_further_requests_for_the_same_target_cause_no_gossip() -> None:
+    world, wants = house(), []
+    for _ in range(3):
+        world.ask("house")
+        world.run(5)
+        wants.append(world.all[0].node.perception.me.wants)
+    assert wants[1] == wants[2]
+
+
+def test_a_waiting_request_keeps_its_ticket() -> None:
+    world = house(budgets_mb=ONE_FITS)
+    world.ask("large", answer_s=20)
+    world.ask("small", at=1)
+    wants = world.all[1].node.perception.me.wants
+    world.ask("small", at=1)
+    assert world.all[1].node.perception.me.wants == wants
+
+
 def test_a_pause_of_the_desktop_frees_its_memory() -> None:
     world = house()
     desktop = world.all[1]
