@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from coeld.agent.support.tasks import run_until
 from coeld.errors import (
-    BadRequest,
     CoeldError,
     ContextTooLong,
     NoModel,
@@ -50,8 +49,6 @@ class TargetChoice:
         self._fallbacks_used = fallbacks_used
         self.targets = self._fallbacks.aliases[alias]
         self._failures: dict[str, CoeldError] = {}
-        self._refusals: dict[str, RequestError] = {}
-        """These targets were loaded, and have found the request invalid."""
 
     def activate(self, keep_alive_s: float | None) -> None:
         """Keep the alias's models open from now on, or with 0 no longer."""
@@ -69,7 +66,7 @@ class TargetChoice:
         name = self._next()  # first, or a closed model would count as loading, and be replaced
         self.activate(keep_alive_s)
         while name:
-            is_final, events = False, None
+            is_final = False
             try:
                 async with contextlib.aclosing(start(self._model(name))) as events:
                     while step := await run_until(self._lost(name), _one(events)):
@@ -85,8 +82,6 @@ class TargetChoice:
                 if is_final or not _depends_on_model(exc):
                     raise
                 self._failures[name] = exc
-                if events and isinstance(exc, RequestError):
-                    self._refusals[name] = exc
             name = self._next()
         raise self._refusal()
 
@@ -107,16 +102,12 @@ class TargetChoice:
 
     def _check_worth_opening(self, model: Installed) -> None:
         """Opening a model may unload the one that has just refused the request, with all that it
-        has cached. Raises CoeldError unless there is a reason to expect an answer."""
-        for name, refusal in self._refusals.items():
-            if isinstance(refusal, ContextTooLong):
-                if (tokens := self._context_tokens(model)) <= _context_of(refusal):
-                    raise ContextTooLong(f"its context has only {tokens} tokens.", refusal.param)
-            elif self.targets.index(name) < self.targets.index(model.name) and not (
-                refusal.param == "suffix" and model.can_insert
-            ):
-                why = f"it is not loaded for a request that {name} has refused."
-                raise BadRequest(why, refusal.param)
+        has cached. Raises ContextTooLong if the request has overflowed a context as long as this
+        model's. Any other refusal may be due to that model's template, so another is tried."""
+        tokens = self._context_tokens(model)
+        for failure in self._failures.values():
+            if isinstance(failure, ContextTooLong) and tokens <= _context_of(failure):
+                raise ContextTooLong(f"its context has only {tokens} tokens.", failure.param)
 
     async def _lost(self, name: str) -> None:
         """Return when this model is unusable, and another would be chosen."""

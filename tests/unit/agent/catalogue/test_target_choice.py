@@ -144,8 +144,8 @@ def test_a_request_that_only_the_fallback_refuses_is_not_called_invalid() -> Non
     [
         ([too_long(4096)], 4096, False),
         ([too_long(4096)], 4097, True),
-        ([BadRequest("a schema is wrong", "tools")], 8192, False),
-        ([BadRequest("an image is damaged", "messages")], 8192, False),
+        ([BadRequest("its grammar cannot express a schema", "tools")], 1024, True),
+        ([BadRequest("the chat template refuses these messages", "messages")], 1024, True),
         ([BadRequest("it cannot fill in", "suffix")], 1024, True),
         (BadRequest("it does not accept images", "messages"), 1024, True),
         ([NotCovered("its device is off")], 1024, True),
