@@ -25,6 +25,8 @@ PROMPT = "Tell me about the lighthouse. " * 10
 TOKENS = 40
 SLOWDOWNS = {"group": SLOWDOWN, "pipeline": 1 / SLOWDOWN}
 """All-reduces pay for devices that claim to be slow, and not for those that claim to be fast."""
+NOT_FORWARDED = {"chat_template_kwargs": {"unused": 2**64}}
+"""MessagePack cannot carry this integer, so the asked device coordinates the request itself."""
 Devices = Sequence[ReleaseDevice]
 
 
@@ -54,9 +56,9 @@ def four_boards(folder: Path, store: Store, shape: str) -> Iterator[Devices]:
         yield devices
 
 
-def ask(device: ReleaseDevice) -> Chat:
+def ask(device: ReleaseDevice, **more) -> Chat:
     """The text includes the log probabilities, so equal texts have equal logits."""
-    return Chat(device, PROMPT, TOKENS, temperature=0, logprobs=True, cache_prompt=False)
+    return Chat(device, PROMPT, TOKENS, temperature=0, logprobs=True, cache_prompt=False, **more)
 
 
 def wait_until_all_serve(devices: Devices, shape: str = "") -> None:
@@ -91,20 +93,18 @@ def coordinator_of(chat: Chat, devices: Devices) -> ReleaseDevice:
 def test_every_mix_gives_the_baselines_text_from_memory(store, tmp_path, shape: str) -> None:
     with four_boards(tmp_path, store, shape) as devices:
         wait_until_all_serve(devices, shape)
-        expected, coordinators = (first := ask(devices[0])).finish().text, set()
-        order = [each for each in devices if each is not coordinator_of(first, devices)]
-        order.insert(1, coordinator_of(first, devices))
-        for upgraded in order[:3]:
+        expected = ask(devices[0]).finish().text
+        for upgraded in devices[:3]:
             upgraded.switch_to(ROOT)
             wait_until_all_serve(devices, shape)
-            for device in devices:
-                chat = ask(device).finish()
-                assert chat.text == expected
-                assert len(chat.details["devices"]) == len(devices)
-                coordinators.add(coordinator_of(chat, devices).release)
-                assert not device.status()["weights"]["fetched_bytes"]
+            chats = [ask(device).finish() for device in devices]
+            for device in upgraded, devices[3]:
+                chats.append(ask(device, **NOT_FORWARDED).finish())
+                assert coordinator_of(chats[-1], devices) is device
+            for chat in chats:
+                assert (chat.text, len(chat.details["devices"])) == (expected, len(devices))
+            assert not any(device.status()["weights"]["fetched_bytes"] for device in devices)
             check_agreement(devices)
-        assert coordinators == {baseline(), ROOT}
 
 
 @pytest.mark.parametrize("shape", ["group", "pipeline"])
