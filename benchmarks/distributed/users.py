@@ -8,8 +8,9 @@ a smaller swarm:
               device's lone chat. At the end one daemon is killed, and no text may change.
     qwen      eight daemons with Qwen3-30B-A3B's shape and eight users, beside four with four.
 
-All daemons are encrypted and have default settings. They have just started, so their layout is that
-for one user, and idle devices help as they do in a burst.
+All daemons are encrypted and have default settings. SmolLM2's have the layout for one user, and
+idle devices help as they do in any burst. Qwen's start with the number of users that they would
+otherwise measure within two hours.
 """
 
 import argparse
@@ -46,6 +47,20 @@ COUNTS = 1, 2, 4, 8, 12, 16, 20, 32, 48, 64
 PLANNED = driver.GRANITE, "qwen3-30b-a3b"
 ANSWER_S_MAX = 120.0
 WARMING_ROUNDS_MAX = 12
+WITH_USERS = """
+import sys
+from coeld.swarm import snapshot
+from coeld.ui.cli import main
+snapshot.DEFAULT_WORKLOAD = snapshot.DEFAULT_WORKLOAD._replace(users={users})
+sys.exit(main(sys.argv[1:]))
+"""
+
+
+class BusyDevice(LabDevice):
+    """Assumes a user for each device of its lab from the start."""
+
+    def command(self, *words: str | Path) -> list[str | Path]:
+        return [sys.executable, "-c", WITH_USERS.format(users=len(self.lab.machines)), *words]
 
 
 class Scene(NamedTuple):
@@ -60,7 +75,7 @@ class Scene(NamedTuple):
 
 SCENES = {
     "smollm2": Scene(driver.MODEL, 1, 12, 1.0, 96),
-    "qwen": Scene("qwen3-48-layers", 4, 8, 0.35, 24),
+    "qwen": Scene("qwen3-48-layers", 4, 8, 0.35, 12),
 }
 
 
@@ -95,6 +110,7 @@ def started(
 ) -> Iterator[list[LabDevice]]:
     budgets_mb = [budget_mb(manifest, 1, scene.share)] * count
     options = {"model": manifest.name, "machines": [Machine(speed)] * count}
+    options["kind"] = BusyDevice if scene.share < 1 else LabDevice
     with (
         tempfile.TemporaryDirectory() as folder,
         swarm_in_lab(Path(folder), budgets_mb, key=driver.new_key(), **options) as devices,
