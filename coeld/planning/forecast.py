@@ -18,7 +18,7 @@ from coeld.planning.shape import WIDTHS, ShapeFile
 from coeld.sizing.context import CACHE_SHARE, cache_share
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotSet
-from coeld.swarm.deployment.chunks import chunk_sizes
+from coeld.swarm.deployment.chunks import chunk_gain
 from coeld.swarm.deployment.cost import MISS_EXPONENTS, CostModel
 from coeld.swarm.deployment.fleet import Fleet, FleetDevice, crowds_percent, leveled
 from coeld.swarm.deployment.network_cost import PERMILLE
@@ -28,7 +28,6 @@ from coeld.swarm.deployment.standby import takeover_s
 from coeld.swarm.update.holdings import Goal, Holdings, Wish
 from coeld.swarm.update.table_parts import COPIES
 from coeld.wire.layout import Layout, StageBlocks, Standing, alone, ranks, shares, stages
-from coeld.wire.routes import chunk_for
 from coeld.wire.workload import DEFAULT_WORKLOAD, WorkloadSummary
 
 SSD_MB_PER_S: Final = 800
@@ -373,7 +372,7 @@ def _timed(plan: Forecast, layout: Layout, model: CostModel) -> Forecast:
     best = replace(model.fleet, miss_exponent=plan.usage.miss_exponent or MISS_EXPONENTS[-1])
     best_cost = CostModel(best, bool(plan.resident), tokens).token(plan.route, asker)
     long_ns = model.prompt_ns(plan.route, asker, LONG_PROMPT_TOKENS) + sum(account.cost)
-    chunk = chunk_for(chunk_sizes(model, plan.route, asker), tokens)
+    gain = 1.0 if layout.offloading else chunk_gain(model.fleet, plan.route, asker, tokens)
     context_tokens = plan.request_tokens or plan.demand.context_max
     slowest = Pricing(model).slowest(layout.primary, layout.replicas)
     percent, parts = plan.usage.decode_time_percent, account.parts()
@@ -396,7 +395,7 @@ def _timed(plan: Forecast, layout: Layout, model: CostModel) -> Forecast:
         token_us=token_us,
         drafting_us=tuple(corrected_us(model.drafting_ns(plan.route, asker, n)) for n in lengths),
         best_tokens_per_s=1e6 / corrected_us(sum(best_cost)),
-        prefill_us=model.prompt_ns(plan.route, asker, tokens, chunk=chunk) // 1000,
+        prefill_us=int(model.prompt_ns(plan.route, asker, tokens) / gain) // 1000,
         parts=parts,
         slowest=account.slowest(),
     )

@@ -2,37 +2,52 @@
 
 A prompt of one chunk passes the stages in turn. In smaller chunks they overlap, but each chunk
 costs calls and reads the weights again, which in a large mixture of experts outweighs the overlap.
+
+The roofline model would hide that reading behind the arithmetic, and overrates chunks of 16 tokens
+by a factor of 1.7 in the lab. So chunks are compared with both times added.
 """
 
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import Final
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import CHUNK_TOKENS
 from coeld.swarm.deployment.cost import CostModel
-from coeld.swarm.deployment.fleet import fleet_of
+from coeld.swarm.deployment.fleet import Fleet, fleet_of
 from coeld.swarm.snapshot import Swarm
 from coeld.wire.layout import Block, Layout, StageBlocks, ranks, stages
-from coeld.wire.routes import ChunkSizes
+from coeld.wire.routes import ChunkSizes, chunk_for
 
 PROMPT_TOKENS: Final = 32, 64, 128, 256, 512, 1024
 """A chunk is chosen for prompts of up to each of these lengths. Longer ones fill any pipeline."""
 SMALL_CHUNKS: Final = 64, 32, 16
-GAIN_PERCENT: Final = 25
-"""A small chunk must be predicted to be this much faster. The cost model overrates small batches:
-it lets reading weights and multiplying them overlap fully."""
+GAIN_PERCENT: Final = 10
+"""A small chunk must be predicted to be this much faster."""
 
 
-def chunk_sizes(model: CostModel, route: Sequence[StageBlocks], coordinator: NodeId) -> ChunkSizes:
-    """Return the best chunk for each of PROMPT_TOKENS, or nothing if the route is no pipeline."""
-    found = []
-    for tokens in PROMPT_TOKENS if len(route) > 1 else ():
+def chunk_sizes(fleet: Fleet, route: Sequence[StageBlocks], coordinator: NodeId) -> ChunkSizes:
+    """Return the best chunk for each of PROMPT_TOKENS. Return nothing for a single stage, and for a
+    model whose experts get too few tokens even of the usual chunk."""
+    if len(route) == 1 or fleet.demand.chunk_tokens > CHUNK_TOKENS:
+        return ()
+    model, found = CostModel(fleet, roofline=False), []
+    for tokens in PROMPT_TOKENS:
         usual_ns = model.prompt_ns(route, coordinator, tokens)
         times = {n: model.prompt_ns(route, coordinator, tokens, chunk=n) for n in SMALL_CHUNKS}
         best = min(times, key=times.__getitem__)
         gains = times[best] * (100 + GAIN_PERCENT) <= usual_ns * 100
         found.append((tokens, best if gains else CHUNK_TOKENS))
     return tuple(found)
+
+
+def chunk_gain(
+    fleet: Fleet, route: Sequence[StageBlocks], coordinator: NodeId, tokens: int
+) -> float:
+    """Return how many times as fast a prompt is in its chosen chunk as in the usual one."""
+    chunk = chunk_for(chunk_sizes(fleet, route, coordinator), tokens)
+    prompt_ns = partial(CostModel(fleet, roofline=False).prompt_ns, route, coordinator, tokens)
+    return prompt_ns() / prompt_ns(chunk=chunk) if tokens else 1.0
 
 
 class ChunkChooser:
@@ -49,5 +64,5 @@ class ChunkChooser:
             route, nodes = stages(blocks or ()), {me, *ranks(blocks or ())}
             if len(route) > 1 and nodes <= swarm.records.keys():
                 fleet = fleet_of(swarm.demand, [swarm.records[node] for node in nodes])
-                self._sizes = chunk_sizes(CostModel(fleet), route, me)
+                self._sizes = chunk_sizes(fleet, route, me)
         return self._sizes

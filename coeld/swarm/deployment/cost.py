@@ -122,9 +122,17 @@ def miss_permille(fleet: Fleet, resident_permille: int, rows: int = 1) -> int:
 class CostModel:
     """Predicts the times of one model on one fleet."""
 
-    def __init__(self, fleet: Fleet, offloading: bool = False, context_tokens: int = 0) -> None:
+    def __init__(
+        self,
+        fleet: Fleet,
+        offloading: bool = False,
+        context_tokens: int = 0,
+        roofline: bool = True,
+    ) -> None:
         """With `offloading`, experts beyond a device's memory are read from its disk. A token reads
-        the KV cache of `context_tokens`."""
+        the KV cache of `context_tokens`. Without `roofline`, reading weights and multiplying them
+        take the sum of their times, instead of the longer."""
+        self._roofline = roofline
         self.fleet = fleet
         self.demand = fleet.demand
         self.devices = fleet.devices
@@ -408,6 +416,9 @@ class CostModel:
 
     def _compute_ns(self, nodes: Collection[NodeId], size: int, multiply_adds: float) -> list[int]:
         """Return each rank's time to read `size` bytes and to do the arithmetic with them."""
+        if size and multiply_adds and not self._roofline:
+            parts = self._compute_ns(nodes, size, 0), self._compute_ns(nodes, 0, multiply_adds)
+            return [*map(add, *parts)]
         devices = [self.devices[node] for node in nodes]
         if len(devices) == 1:
             return [devices[0].read_ns(size, multiply_adds)]

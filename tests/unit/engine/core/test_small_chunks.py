@@ -13,7 +13,6 @@ from coeld.planning.fleet import read_fleet
 from coeld.planning.forecast import Workload, _fleet
 from coeld.sizing.facts import CHUNK_TOKENS
 from coeld.swarm.deployment.chunks import chunk_sizes
-from coeld.swarm.deployment.cost import CostModel
 from coeld.wire.layout import Block
 from coeld.wire.routes import chunk_for
 from lab.engines.span_devices import CHAIN, A, B, C, Device, following, random_tokens, table
@@ -73,8 +72,8 @@ def test_a_kl_budget_or_a_running_answer_keeps_the_usual_chunk(asked, chunks) ->
 @pytest.mark.parametrize(
     ("model", "tokens", "chunk"),
     [
-        ("granite-3.1-1b-a400m", 128, 64),
-        ("granite-3.1-1b-a400m", 400, 64),
+        ("granite-3.1-1b-a400m", 128, 32),
+        ("granite-3.1-1b-a400m", 1024, CHUNK_TOKENS),
         ("granite-3.1-1b-a400m", 4000, CHUNK_TOKENS),
         ("qwen3-30b-a3b", 128, CHUNK_TOKENS),
         ("qwen3-30b-a3b", 400, CHUNK_TOKENS),
@@ -88,7 +87,7 @@ def test_the_cost_model_keeps_large_chunks_for_many_experts(model, tokens, chunk
         (Block(node, at * size, (at + 1) * size, 0, size * demand.experts),)
         for at, node in enumerate(fleet.devices)
     ]
-    assert chunk_for(chunk_sizes(CostModel(fleet), route, route[0][0].device), tokens) == chunk
+    assert chunk_for(chunk_sizes(fleet, route, route[0][0].device), tokens) == chunk
 
 
 def test_every_agent_of_a_pipeline_tells_its_engine() -> None:
