@@ -10,7 +10,8 @@ gets its best mode in each row:
     layers     a pipeline
 
 Its client is a further device, with no delay to the first, and with a core for each thread that
-spins. The programs run by turns, and ratios between them are medians of these pairs.
+spins. The programs run by turns, and so do coeld's swarm and its single device. The ratios between
+the programs, and coeld's gains, are medians of these pairs.
 Where `alone` is best for several devices, its speed is that of the first rows.
 
 The first run compiles llama.cpp, and puts 11 GB into .demo/q4_0.
@@ -22,7 +23,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from itertools import permutations
 from pathlib import Path
@@ -78,6 +79,8 @@ class Outcome(NamedTuple):
     ours: np.ndarray
     theirs: np.ndarray
     ratio: np.ndarray
+    gain: np.ndarray
+    """This is coeld's, over its single device."""
 
 
 def start_servers(lab: Lab, names: list[str]) -> list[str]:
@@ -107,31 +110,51 @@ class Comparison:
         self._prompt, self._answer = tokens[: arguments.prompt], tokens[arguments.prompt :]
         self._request = request | {"prompt": self._prompt}
 
-    def run(self, setting: Setting, alone: dict[str, Outcome]) -> tuple[str, dict[str, Outcome]]:
-        """Return coeld's ranks by stage, and the outcome of each mode."""
-        machines, found = [Machine()] * setting.devices, dict[str, Outcome]()
+    def rows(self, names: list[str]) -> Iterator[list[str]]:
+        """Yield the cells of a single device's rows, and then those of these settings."""
+        with self._swarm(ONE) as single:
+            alone = self._run(single, single, ONE, {})
+            yield from (["one", "1", *cells] for cells in phase_cells(alone, alone))
+            for name in names:
+                with self._swarm(SETTINGS[name]) as device:
+                    found = self._run(device, single, SETTINGS[name], alone)
+                    ranks = ranks_by_stage(device)
+                yield from ([name, ranks, *cells] for cells in phase_cells(found, alone))
+
+    def _swarm(self, setting: Setting) -> AbstractContextManager[LabDevice]:
+        machines = [Machine()] * setting.devices
         options = {"room": 1.4, "engine": {"speculation": "off"}}
-        with swarm(self._manifest, self._request, machines, setting.profile, **options) as device:
-            for mode in setting.modes:
-                best = np.max([(0, 0), *(each.theirs for each in (alone | found).values())], axis=0)
-                found[mode] = self._by_turns(device, setting, mode, best)
-            return ranks_by_stage(device), found
+        return swarm(self._manifest, self._request, machines, setting.profile, **options)
+
+    def _run(
+        self, device: LabDevice, single: LabDevice, setting: Setting, alone: dict[str, Outcome]
+    ) -> dict[str, Outcome]:
+        """Return the outcome of each mode."""
+        found: dict[str, Outcome] = {}
+        for mode in setting.modes:
+            best = np.max([(0, 0), *(each.theirs for each in (alone | found).values())], axis=0)
+            found[mode] = self._by_turns(device, single, setting, mode, best)
+        return found
 
     def _by_turns(
-        self, device: LabDevice, setting: Setting, mode: str, best: np.ndarray
+        self, device: LabDevice, single: LabDevice, setting: Setting, mode: str, best: np.ndarray
     ) -> Outcome:
         runs = []
         with self._peer(setting, mode) as (lab, peer):
             for _ in range(self._repeats):
-                usage = timed(device, self._request)
-                ours = len(self._prompt) / usage["prefill_s"], usage["decode_tokens_per_s"]
+                one = self._our_speeds(single)
+                ours = one if device is single else self._our_speeds(device)
                 theirs = unstarved(lab, partial(self._their_speeds, lab, peer, setting))
-                runs.append((ours, theirs, np.divide(ours, theirs)))
+                runs.append((ours, theirs, np.divide(ours, theirs), np.divide(ours, one)))
                 speeds = f"coeld {np.round(ours, 1)}, llama.cpp {np.round(theirs, 1)}"
                 print(f"{setting.devices} on {setting.profile}, {mode}: {speeds}", file=sys.stderr)
                 if len(runs) == 1 and all(best / REPEAT_WITHIN > theirs):
                     break
         return Outcome(*np.median(runs, axis=0))
+
+    def _our_speeds(self, device: LabDevice) -> tuple[float, float]:
+        usage = timed(device, self._request)
+        return len(self._prompt) / usage["prefill_s"], usage["decode_tokens_per_s"]
 
     def _their_speeds(
         self, lab: Lab, peer: client.LlamaCpp, setting: Setting
@@ -162,22 +185,20 @@ class Comparison:
                 yield lab, peer
 
 
-def our_speeds(outcomes: dict[str, Outcome]) -> np.ndarray:
-    return np.median([each.ours for each in outcomes.values()], axis=0)
-
-
-def rows(found: dict[str, Outcome], alone: dict[str, Outcome]) -> Iterator[list[str]]:
+def phase_cells(found: dict[str, Outcome], alone: dict[str, Outcome]) -> Iterator[list[str]]:
     """Yield the cells of each phase. Gains are over a program's own single device."""
-    ours = our_speeds(found)
-    choices = {mode: Outcome(ours, one.theirs, ours / one.theirs) for mode, one in alone.items()}
+    ours, _, _, gain = np.median([*found.values()], axis=0)
+    choices = {
+        mode: Outcome(ours, one.theirs, gain * one.ratio, gain) for mode, one in alone.items()
+    }
     choices |= found
     for at, phase in enumerate(PHASES):
         _, mode = max((each.theirs[at], mode) for mode, each in choices.items())
-        our, their, ratio = (values[at] for values in choices[mode])
+        our, their, ratio, our_gain = (values[at] for values in choices[mode])
         _, single = max((each.theirs[at], mode) for mode, each in alone.items())
         yield [
             phase,
-            *(f"{our:.1f}", f"× {our / alone[single].ours[at]:.2f}"),
+            *(f"{our:.1f}", f"× {our_gain:.2f}"),
             *(f"{their:.1f}", f"× {their / alone[single].theirs[at]:.2f}"),
             *(mode, f"× {ratio:.2f}"),
         ]
@@ -200,12 +221,8 @@ def main() -> int:
     client.python()
     print_now(f"| {' | '.join(COLUMNS)} |\n{'|---' * len(COLUMNS)}|")
     for model in arguments.models:
-        comparison = Comparison(model, arguments)
-        _, alone = single = comparison.run(ONE, {})
-        for name in "one", *arguments.only:
-            ranks, found = single if name == "one" else comparison.run(SETTINGS[name], alone)
-            for cells in rows(found, alone):
-                print_now(f"| {model} | {name} | {ranks} | {' | '.join(cells)} |")
+        for cells in Comparison(model, arguments).rows(arguments.only):
+            print_now(f"| {model} | {' | '.join(cells)} |")
     return 0
 
 
