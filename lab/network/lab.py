@@ -251,6 +251,12 @@ class Lab:
         with self.inside(name):
             subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
 
+    def switch_waited_s(self) -> float:
+        """Real seconds for which the switch has waited for a host core so far."""
+        assert self._switch is not None
+        files = Path(f"/proc/{self._switch.pid}/task").glob("*/schedstat")
+        return sum(int(file.read_text().split()[1]) for file in files) / 1e9
+
     def pids(self, name: str) -> list[int]:
         """Every process of a device, grandchildren included."""
         return self._groups[name].pids()

@@ -2,9 +2,11 @@
 
 A device's thread may fall 20 ms behind the lab's clock at no cost (native/dilate.c).
 Any further wait for a host core counts as the device's own time, and so makes it seem slower.
+A switch that waits for a core delays packets, which slows a group but makes no thread late.
 """
 
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
@@ -13,6 +15,9 @@ from lab.network.lab import Lab
 
 LATE_SHARE_MAX = 0.02
 """A run is starved if its threads together lose more than this share of its time to the host."""
+SWITCH_WAIT_SHARE_MAX = 0.3
+"""So is one whose switch waits for a core for more than this share. The devices of a group of four
+keep it waiting for 7 to 13 % on an idle host."""
 ATTEMPTS = 3
 
 Result = TypeVar("Result")
@@ -26,12 +31,15 @@ class Starved(SystemExit):
 def refusing_starved_runs(lab: Lab) -> Iterator[None]:
     """Raises Starved after the block if the host has starved the devices in it."""
     began_s, late_before_s = lab.clock.now(), lab.clock.late_s()
+    began_real_s, waited_before_s = time.monotonic(), lab.switch_waited_s()
     yield
+    wait_share = (lab.switch_waited_s() - waited_before_s) / (time.monotonic() - began_real_s)
     took_s, late_s = lab.clock.now() - began_s, lab.clock.late_s() - late_before_s
-    if late_s > LATE_SHARE_MAX * took_s:
+    if late_s > LATE_SHARE_MAX * took_s or wait_share > SWITCH_WAIT_SHARE_MAX:
         raise Starved(
             f"The host starved the lab's devices: their threads lost {late_s:.2f} s in a run of "
-            f"{took_s:.2f} s at a dilation of {lab.clock.factor:g}, so that run is not reported. "
+            f"{took_s:.2f} s at a dilation of {lab.clock.factor:g}, and the switch waited for a "
+            f"core for {wait_share:.0%} of it, so that run is not reported. "
             "Stop other programs, or give the lab more dilation or slower devices."
         )
 

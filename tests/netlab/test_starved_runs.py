@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+import time
 from collections.abc import Callable, Iterator
 from itertools import count
 
@@ -55,3 +56,9 @@ def test_the_first_run_that_was_not_starved_counts(lab, starved) -> None:
 def test_a_benchmark_ends_if_every_attempt_is_starved(lab) -> None:
     with pytest.raises(Starved, match="starved the lab's devices"):
         unstarved(lab, numbered_runs(lab, ATTEMPTS))
+
+
+def test_a_run_is_starved_if_only_its_switch_waits_for_a_core(lab, monkeypatch) -> None:
+    monkeypatch.setattr(lab, "switch_waited_s", time.monotonic)
+    with pytest.raises(Starved, match="the switch waited"):
+        unstarved(lab, lambda: lab.clock.sleep(0.01))
