@@ -34,8 +34,6 @@ static int64_t silent(int64_t polls, int64_t awaited)
 /* In place of a graph: all weights, which end at a page that cannot be read. */
 static void walk_node(Walk *walk, const struct Node *node)
 {
-    if (walk->prediction->count != 1) /* the prediction comes first */
-        abort();
     for (int64_t at = 0; at < WEIGHTS_BYTES; at += PIECE_BYTES) {
         const int64_t bytes = fewer(WEIGHTS_BYTES - at, PIECE_BYTES);
         if (strcmp(way, "load") == 0 && at == 20 * PIECE_BYTES)
@@ -44,12 +42,6 @@ static void walk_node(Walk *walk, const struct Node *node)
         if (!walk->visit(walk->data, (const char *)node + at, bytes))
             return;
     }
-}
-
-static void predict_node(Prediction *prediction, const struct Node *node, const Pass *pass,
-                         const float *x, int64_t hidden)
-{
-    prediction->count = 1;
 }
 
 void coeld_balance(const Group *group, const Part *parts, int64_t count, const int32_t *asking,
@@ -71,9 +63,9 @@ int main(int argc, char **argv)
         for (int i = 0; i < 2; i++)
             groups[me].members[i] = (Member){i == me ? -1 : ends[me], .buffer = buffers[me][i]};
     }
-    Preload preload = coeld_new_preload(walk_node, predict_node, NULL, 1, VALUES, atoi(argv[2]));
+    Preload preload = coeld_new_preload(walk_node, NULL, 1, VALUES, atoi(argv[2]));
     preload.next = (const struct Node *)weights;
-    groups[0].spin_us = 1000, groups[0].preload = &preload;
+    groups[0].spin_us = 1000, groups[0].preload = &preload.work;
     double sums[VALUES];
     for (int exchange = 0; exchange < EXCHANGES; exchange++) {
         for (int i = 0; i < VALUES; i++)

@@ -1,9 +1,8 @@
 """Compares the time that experts take in real decode passes with the best time for the same work.
 
 That finds a slow processor whatever the cause: a hidden clock limit, a hypervisor, or cpulimit. The
-timed loops, the down matrices, wait for no peer or disk, and do not depend on the context. Samples
-in which threads waited for a CPU are dropped, because only coeld.host.cpu.contention can tell whose
-load it was.
+timed loops wait for no peer or disk, and do not depend on the context. Samples in which threads
+waited for a CPU are dropped, because only coeld.host.cpu.contention can tell whose load it was.
 """
 
 import math
@@ -18,7 +17,7 @@ from typing import Final
 
 from coeld.host.cpu.contention import ThreadTimes, runnable_between, thread_times
 
-SAMPLE_NS: Final = 125_000_000
+SAMPLE_NS: Final = 250_000_000
 SAMPLES: Final = 3
 """The median of this many samples counts."""
 UNCONTENDED_SHARE: Final = 0.8

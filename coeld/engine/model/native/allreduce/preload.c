@@ -236,31 +236,18 @@ static void visit_neurons(Walk *walk, const Part *part, RowRange neurons)
                    (RowRange){2 * neurons.first, 2 * neurons.stop});
 }
 
-/* Marks all slices and stripes of the predicted experts. Returns how many experts these are. */
-static int64_t ask_predicted(const Walk *walk, const ExpertShape *shape, const Router *router,
-                             int32_t *asking)
-{
-    const int64_t count = walk->prediction->count;
-    for (int64_t i = 0; i < count; i++)
-        for (int64_t e = walk->prediction->experts[i]; e < shape->count; e += router->experts)
-            asking[e] = 1;
-    return count;
-}
-
 void coeld_walk_experts(Walk *walk, const ExpertShape *shape, const Router *router,
                         const Part *parts)
 {
+    if (router->matrix != NULL) {
+        visit_matrix(walk, router->matrix, router->experts, walk->hidden);
+        return;
+    }
     const Group *group = walk->pass->group;
     const int64_t count = shape->count + shape->shared;
     int32_t asking[count], ranks[count];
     memset(asking, 0, sizeof asking);
-    const int is_routed = router->matrix != NULL;
-    if (is_routed && ask_predicted(walk, shape, router, asking) == 0) {
-        visit_matrix(walk, router->matrix, router->experts, walk->hidden);
-        return;
-    }
-    const int asks_all = !is_routed && router->chosen > 0;
-    for (int64_t e = asks_all ? 0 : shape->count; e < count; e++)
+    for (int64_t e = router->chosen > 0 ? 0 : shape->count; e < count; e++)
         asking[e] = (int32_t)walk->rows;
     coeld_balance(group, parts, count, asking, ranks);
     int64_t all = 0;
@@ -272,8 +259,6 @@ void coeld_walk_experts(Walk *walk, const ExpertShape *shape, const Router *rout
             visit_neurons(walk, &parts[e], within(own, first, neurons_of(shape, e)));
             first += neurons_of(shape, e);
         }
-    if (is_routed) /* their down matrices are timed: see record_time in sums.c */
-        return;
     for (int64_t e = 0; e < count; e++)
         if (ranks[e] == group->me)
             visit_matrix(walk, &parts[e].last, walk->hidden, neurons_of(shape, e));
@@ -318,23 +303,12 @@ static void load_part(IdleWork *work, int thread, IsIdle *is_idle, void *data)
     const int64_t step_bytes = thread == 0 ? CALLER_STEP_BYTES : WORKER_STEP_BYTES;
     Loader loader = {is_idle, data, step_bytes, .left_bytes = preload->bytes / threads};
     Walk walk = {preload->pass, preload->rows, preload->hidden, thread, threads, load, &loader};
-    walk.prediction = &preload->prediction;
     if (next != NULL)
         preload->walk_node(&walk, next);
 }
 
-Preload coeld_new_preload(WalkNode *walk_node, PredictNode *predict_node, const Pass *pass,
-                          int64_t rows, int64_t hidden, int64_t bytes)
+Preload coeld_new_preload(WalkNode *walk_node, const Pass *pass, int64_t rows, int64_t hidden,
+                          int64_t bytes)
 {
-    return (Preload){{load_part}, walk_node, predict_node, pass, rows, hidden, bytes};
-}
-
-void coeld_preload(Preload *preload, IsIdle *is_idle, void *data)
-{
-    const struct Node *next = preload->next;
-    if (next == NULL || !is_idle(data))
-        return;
-    preload->predict_node(&preload->prediction, next, preload->pass, preload->x, preload->hidden);
-    coeld_offer(&preload->work);
-    load_part(&preload->work, 0, is_idle, data);
+    return (Preload){{load_part}, walk_node, pass, rows, hidden, bytes};
 }

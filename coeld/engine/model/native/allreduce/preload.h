@@ -7,14 +7,6 @@
 #include "../operators/recurrent.h"
 #include "../operators/streams.h"
 
-enum { PREDICTED_MAX = 16 };
-
-/* The experts that the next router will probably choose. A worker that is late may read them while
- * they are replaced, and then loads the wrong ones. */
-typedef struct {
-    _Atomic int32_t count, experts[PREDICTED_MAX];
-} Prediction;
-
 /* Goes through the memory that one thread of the pool will read in a block, in the order of
  * reading. Most caches belong to one core, so a walk divides each loop among the threads as the
  * pool does. */
@@ -25,7 +17,6 @@ typedef struct Walk {
     int (*visit)(void *data, const void *from, int64_t bytes); /* returns 0 to end the walk */
     void *data;
     int64_t ended;
-    const Prediction *prediction;
 } Walk;
 
 void coeld_walk_norm(Walk *walk, const float *weight);
@@ -33,8 +24,7 @@ void coeld_walk_gates(Walk *walk, const StreamGates *gates);
 void coeld_walk_attention(Walk *walk, const AttentionShape *shape, const Part *shards);
 void coeld_walk_recurrent(Walk *walk, const Recurrent *mixer, const Part *shards);
 
-/* The gate and up matrices of the predicted and the shared experts; the prediction has read the
- * router. Without a prediction, only the router. In a layer that has none, all experts. */
+/* The router. Only a layer without one has experts that are known in advance. */
 void coeld_walk_experts(Walk *walk, const ExpertShape *shape, const Router *router,
                         const Part *parts);
 
@@ -42,28 +32,18 @@ void coeld_walk_experts(Walk *walk, const ExpertShape *shape, const Router *rout
 struct Node;
 typedef void WalkNode(Walk *walk, const struct Node *node);
 
-/* Predicts a node's experts from a row `x` of an earlier node's input; none if it has no router. */
-typedef void PredictNode(Prediction *prediction, const struct Node *node, const Pass *pass,
-                         const float *x, int64_t hidden);
-
-/* What a group loads during a pass. Call `coeld_withdraw` on `work` before the pass ends. */
+/* What a group loads during a pass. The waiting thread runs `work` as thread 0, and offers it to
+ * the workers. Call `coeld_withdraw` on `work` before the pass ends. */
 typedef struct Preload {
     IdleWork work;
     WalkNode *walk_node;
-    PredictNode *predict_node;
     const Pass *pass;
     int64_t rows, hidden;
     int64_t bytes;                     /* at most, by all threads together */
     _Atomic(const struct Node *) next; /* NULL: no block follows */
-    const float *x;                    /* the input of the running node */
-    Prediction prediction;
 } Preload;
 
-Preload coeld_new_preload(WalkNode *walk_node, PredictNode *predict_node, const Pass *pass,
-                          int64_t rows, int64_t hidden, int64_t bytes);
-
-/* Loads on all threads of the pool. Returns when the caller has loaded its part, or is no longer
- * idle. */
-void coeld_preload(Preload *preload, IsIdle *is_idle, void *data);
+Preload coeld_new_preload(WalkNode *walk_node, const Pass *pass, int64_t rows, int64_t hidden,
+                          int64_t bytes);
 
 #endif

@@ -1,6 +1,5 @@
 #include "step.h"
 #include "../operators/pool.h"
-#include "preload.h"
 #include "seal.h"
 #include "wire.h"
 
@@ -206,8 +205,10 @@ static void spin(Exchange *exchange)
 {
     Group *group = exchange->group;
     const int64_t until_us = clock_us() + group->spin_us;
-    if (group->preload != NULL)
-        coeld_preload(group->preload, is_waiting, exchange);
+    if (group->preload != NULL) {
+        coeld_offer(group->preload);
+        group->preload->run(group->preload, 0, is_waiting, exchange);
+    }
     int yielded = 0;
     for (; exchange->awaited != NULL && is_waiting(exchange); yielded = 1) {
         const int64_t before_us = clock_us();

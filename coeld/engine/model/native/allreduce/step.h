@@ -39,7 +39,7 @@ typedef struct Group {
     struct Group *partner;                      /* the channel of the other micro-batch; NULL: there is one only */
     int64_t spin_us, preload_bytes; /* how it waits in this pass: see coeld/engine/parallel/waits.py */
     int64_t spin_misses;            /* spins in a row that have lost their core or timed out */
-    struct Preload *preload;        /* see preload.h; NULL: nothing is loaded */
+    struct IdleWork *preload;       /* see preload.h; NULL: nothing is loaded */
     int64_t has_turn;
     union {
         sem_t turn;

@@ -1,6 +1,5 @@
 /* The sum that each half of a layer ends with, in whole steps: see Stream in layers.h. */
 #include "step.h"
-#include "../operators/pool.h"
 #include "../operators/tiles.h"
 
 enum { PIECES = 4 }; /* of a prompt's sums: one is on its way to other devices while the next is computed */
@@ -107,24 +106,10 @@ static void add_tile(void *data, size_t task)
         coarsen(sums + row * job->tile, width, coarser_of(job, row));
 }
 
-/* The experts' down matrices measure the processor's speed in decode. Their other matrices would measure how much was
- * preloaded. */
-static void record_time(const Sums *job, int64_t took_ns)
-{
-    Pass *pass = job->stream->pass;
-    pass->timed_ns += took_ns;
-    for (const Term *term = job->terms; term < job->terms + job->count; term++)
-        pass->timed_neurons += term->matrix ? term->inner.k : 0;
-}
-
 static void add_tiles(const Team *team, Sums *job, int64_t count)
 {
     job->size = task_size(team, job->stream->rows, fewer(job->tile, TILE_MAX), job->tile, count);
-    const int is_timed = job->stream->rows < PROMPT_MIN && job->count > 0 && job->terms->gates != NULL;
-    const int64_t began_ns = is_timed ? coeld_now_ns() : 0;
     team->share(team, add_tile, (size_t)(count * tasks_of(job->tile, job->size)), job);
-    if (is_timed)
-        record_time(job, coeld_now_ns() - began_ns);
     job->first += count;
 }
 

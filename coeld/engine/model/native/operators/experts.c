@@ -1,5 +1,6 @@
 /* The experts of a layer: which rows ask which, who computes them, and their neurons. */
 #include "gpu.h"
+#include "pool.h"
 #include "../allreduce/step.h"
 #include "../support/onnxruntime.h"
 
@@ -161,7 +162,13 @@ static int compute_inner(Experts *job, const Stream *stream)
             return 0;
     }
     job->size = task_neurons(job, stream->rows);
+    const int64_t began_ns = coeld_now_ns();
     job->team->share(job->team, inner_tile, (size_t)(job->count * tasks_of(job->widest, job->size)), job);
+    if (stream->rows < PROMPT_MIN) {
+        stream->pass->timed_ns += coeld_now_ns() - began_ns;
+        for (int64_t e = 0; e < job->count; e++)
+            stream->pass->timed_neurons += job->asked[e].session ? 0 : job->asked[e].width;
+    }
     return run_sessions(job, stream);
 }
 

@@ -237,28 +237,6 @@ void coeld_walk_node(Walk *walk, const Node *node)
         coeld_walk_experts(walk, &node->experts, &node->router, walk->pass->experts + node->first_part);
 }
 
-/* A mixer changes the residual stream so little that its input gives the next router mostly the same experts as its
- * output. Routers that read gated streams, or have a norm of their own, are not predicted. */
-void coeld_predict_node(Prediction *prediction, const Node *node, const Pass *pass, const float *x, int64_t hidden)
-{
-    const Router *router = &node->router;
-    prediction->count = 0;
-    const int has_plain_input = node->norm != NULL && node->gates == NULL && node->post_norms == NULL;
-    if (node->run != pruned_feed_forward || router->matrix == NULL || !has_plain_input)
-        return;
-    const Team team = coeld_team(chosen);
-    float normed[hidden], routed[router->experts], shared;
-    coeld_norm(&team, x, node->norm, node->epsilon, 1, hidden, normed);
-    const Stream stream = {(Pass *)pass, normed, .rows = 1, .hidden = hidden};
-    if (!coeld_route(&team, router, &stream, &(Gates){router->experts, routed, &shared}))
-        return;
-    int32_t count = 0;
-    for (int32_t e = 0; e < router->experts && count < PREDICTED_MAX; e++)
-        if (routed[e] != 0)
-            prediction->experts[count++] = e;
-    prediction->count = count;
-}
-
 /* ---- running a graph --------------------------------------------------------------------- */
 
 static int run_gated(const Node *self, const Team *team, Stream *stream)
@@ -310,18 +288,15 @@ int64_t coeld_run(const Node *nodes, int64_t count, Pass *pass, const float *x, 
     _Alignas(ALIGNED) char scratch[SCRATCH_BYTES];
     const int64_t *origins = NULL;
     Group *group = pass ? pass->group : NULL;
-    Preload preload = coeld_new_preload(coeld_walk_node, coeld_predict_node, pass, rows, columns,
-                                        group ? group->preload_bytes : 0);
+    Preload preload = coeld_new_preload(coeld_walk_node, pass, rows, columns, group ? group->preload_bytes : 0);
     if (preload.bytes > 0)
-        group->preload = &preload;
+        group->preload = &preload.work;
     int done = count == 1 || between != NULL;
     for (int64_t i = 0; done && i < count; i++) {
         float *out = i + 1 < count ? (float *)(between + i % 2 * size) : y;
         scratch_use(scratch, sizeof scratch);
-        if (preload.bytes > 0) {
+        if (preload.bytes > 0)
             preload.next = find_block(&nodes[i + 1], nodes + count);
-            preload.x = x;
-        }
         const int outputs_only = i + 1 < count && nodes[i + 1].run == pick_outputs;
         done = run_node(&nodes[i], &team, (Stream){pass, x, x, out, rows, columns, .origins = origins, outputs_only});
         x = out;

@@ -3,13 +3,10 @@
 import ctypes
 from bisect import bisect_right
 from collections import Counter
-from ctypes import CFUNCTYPE, c_int, c_int32, c_int64, c_void_p
-from pathlib import Path
+from ctypes import CFUNCTYPE, c_int, c_int64, c_void_p
 
-import numpy as np
 import pytest
 
-from coeld.compression.rows import Rows
 from coeld.engine.model.batch import Batch, Opening, Segment
 from coeld.engine.model.graphs import Graph
 from coeld.engine.model.native import function, structs
@@ -18,10 +15,8 @@ from coeld.engine.parallel.mesh import Mesh
 from coeld.engine.parallel.rank import Rank
 from coeld.engine.parallel.transport.frames import GroupPlan, RankInfo
 from coeld.engine.serving.open_model import OpenModel
-from coeld.ids import Lot
 from coeld.importing.importer import Precision
 from coeld.sizing.shares import borders
-from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from coeld.wire.layout import Block
 from lab.engines.span_devices import A, B
@@ -39,35 +34,19 @@ class Walk(ctypes.Structure):
     _fields_ = (
         *structs.int64_fields("args rows hidden thread threads"),
         ("visit", VISIT),
-        *structs.int64_fields("data ended prediction"),
+        *structs.int64_fields("data ended"),
     )
 
 
-class Prediction(ctypes.Structure):
-    _fields_ = ("count", c_int32), ("experts", c_int32 * 16)
-
-
-def predicted(graph: Graph, node: np.ndarray, args: structs.Pass, x: Rows) -> Prediction:
-    prediction, predict = Prediction(), function("coeld_predict_node", "", "ppppi")
-    addresses = ctypes.addressof(prediction), node.ctypes.data, ctypes.addressof(args)
-    predict(*addresses, x.ctypes.data, graph._width)
-    return prediction
-
-
-def walked(
-    graph: Graph, args: structs.Pass, threads: int, visits_max: int = 1 << 30, x: Rows | None = None
-) -> Ranges:
-    """Return the addresses and sizes that all threads visit in all nodes. Experts are predicted
-    from `x`, if it is given."""
+def walked(graph: Graph, args: structs.Pass, threads: int, visits_max: int = 1 << 30) -> Ranges:
+    """Return the addresses and sizes that all threads visit in all nodes."""
     found: Ranges = []
     visit = VISIT(lambda _data, at, size: found.append((at, size)) or len(found) < visits_max)
     for node in graph._nodes:
-        prediction = Prediction() if x is None else predicted(graph, node, args, x)
         for thread in range(threads):
             walk = Walk(
                 ctypes.addressof(args), args.segment_count, graph._width, thread, threads, visit
             )
-            walk.prediction = ctypes.addressof(prediction)
             function("coeld_walk_node", "", "pp")(ctypes.addressof(walk), node.ctypes.data)
     return found
 
@@ -105,8 +84,6 @@ class Decode:
         def walk_and_run(graph: Graph, x, args):
             self.graph, self.first_visits = graph, walked(graph, args, 1, visits_max=1)
             self.by_one, self.by_three = walked(graph, args, 1), walked(graph, args, 3)
-            self.x = x = np.ascontiguousarray(x, np.float32)
-            self.predicting = [walked(graph, args, threads, x=x) for threads in (1, 3)]
             return run(graph, x, args)
 
         monkeypatch.setattr(Graph, "run", walk_and_run)
@@ -133,12 +110,6 @@ class Decode:
             if live := table.recurrent[0]:
                 found[c_int64.from_address(live).value] = "state", size
         return found
-
-
-def imported(folder: Path, family: str, precision: Precision) -> tuple[Store, Manifest]:
-    source = (write_hybrid if family in HYBRIDS else write_folder)(folder / family, family)
-    store = Store(folder / "store")
-    return store, import_file(store, source, "tiny", precision=precision)
 
 
 def check(decode: Decode) -> set[str]:
@@ -172,33 +143,11 @@ def check(decode: Decode) -> set[str]:
     ],
 )
 def test_every_kind_of_block_is_loaded(tmp_path, monkeypatch, family, precision, expected) -> None:
-    loaded = check(Decode(*imported(tmp_path, family, precision), monkeypatch))
+    source = (write_hybrid if family in HYBRIDS else write_folder)(tmp_path / family, family)
+    store = Store(tmp_path / "store")
+    manifest = import_file(store, source, "tiny", precision=precision)
+    loaded = check(Decode(store, manifest, monkeypatch))
     assert {"page", *expected.split()} <= loaded, loaded
-
-
-def test_the_experts_that_a_router_chooses_for_an_earlier_input_are_loaded(
-    tmp_path, monkeypatch
-) -> None:
-    store, manifest = imported(tmp_path, "qwen3_moe", Precision(32, 32))
-    decode = Decode(store, manifest, monkeypatch)
-    shape, held = manifest.shape, decode.model.experts.held
-    expected: Ranges = []
-    for layer, trunk in enumerate(map(store.tensors, manifest.trunk)):
-        scores = trunk["router.w"].reshape(shape.experts, -1) @ (trunk["ffn_norm"] * decode.x[0])
-        for expert in np.argsort(scores)[-shape.top_k :].tolist():
-            if decode.mesh.held[0] >> layer * shape.experts + expert & 1:
-                gate_and_up = held.weights[Lot(layer, expert)][0].tensors["fc1.w"]
-                expected.append((gate_and_up.ctypes.data, gate_and_up.nbytes))
-    assert 0 < len(expected) < shape.layers * shape.top_k
-    routers = [(at, size) for at, (name, size) in decode.tensors().items() if name == "router.w"]
-    for by_threads in decode.predicting:
-        assert merged(by_threads + routers) == merged(decode.by_one + expected)
-
-
-@pytest.mark.parametrize("family", ["llama", "gemma4", "qwen4_moe"])
-def test_other_blocks_are_not_predicted(tmp_path, monkeypatch, family) -> None:
-    decode = Decode(*imported(tmp_path, family, Precision()), monkeypatch)
-    assert decode.predicting[0] == decode.by_one
 
 
 def test_a_tail_loads_only_queries_and_the_pages_of_its_sources(tmp_path, monkeypatch) -> None:
