@@ -288,8 +288,16 @@ class PageFetch:
                     if not self._take(source, prefix, some):
                         break
                     lacking &= ~some
-            if lacking:
+            if lacking and not self._has_arrived(prefix, pages):
                 return
+
+    def _has_arrived(self, prefix: Prefix, pages: int) -> bool:
+        """Complete a page from this device's copies. Since its listing, a source may have copied
+        the page here and dropped it."""
+        with self._lock:
+            self._check_running()
+            self._restorer.add_local(prefix, pages)
+            return not self._restorer.lacking(prefix, pages)
 
     def _with_late_listings(self, sources: Sequence[PageSource]) -> Iterator[PageSource]:
         """Add the devices that have answered since, because a source may evict what it listed."""

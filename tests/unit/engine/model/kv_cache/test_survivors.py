@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
+from coeld.engine.model.limits import EngineLimits
 from coeld.engine.serving import budget
 from coeld.host.memory import MemoryReading
 from coeld.sizing.facts import buffer_bytes
@@ -18,6 +19,8 @@ from tests.harness.tiny_stores import store_fixture
 PAGES = 7
 PROMPT = random_tokens(Random(0), PAGES * PAGE_TOKENS - 40)
 FULL = (PAGES - 1) * PAGE_TOKENS
+LIMITS = EngineLimits(fetch_pages_min=1)
+"""By default, the last three pages that the copier has not yet sent would be computed instead."""
 tiny_store = store_fixture("wide")
 
 
@@ -27,7 +30,7 @@ def two(device, tiny, tmp_path, monkeypatch):
     monkeypatch.setattr("coeld.engine.model.offload.offloader.MARGIN_BYTES", 0)
     monkeypatch.setattr(budget, "GROWTH_PAGES", 0)
     monkeypatch.setattr(budget, "PAGES_MIN", 1)
-    devices = gathered([device(A), device(B)])
+    devices = gathered([device(A, limits=LIMITS), device(B)])
     model = devices[0].model
     fmt = model.kv.formats[model.scheduler.kv_bits]
     capacity = model.offloader.bytes + PAGES * fmt.saved * 3 // 4

@@ -128,6 +128,24 @@ def test_pages_evicted_during_a_fetch_come_from_a_device_that_answered_later(
     assert exact(request)
 
 
+def test_a_fetch_goes_on_if_its_source_has_just_moved_a_page_here(device, exact, no_copies) -> None:
+    source, asked = routed([device(A), device(B)])
+    turn(source, PROMPT)
+    old, new = source.model.kv, asked.model.kv
+    first = old.copies.longest()[0]
+
+    def move_first_page() -> None:
+        if shards := first.held:
+            path = new.copies.path_named(new.formats[asked.scheduler.kv_bits], [first.digest], 1)
+            assert new.store(path, 0, old.read(first, shards), new.epoch)
+            old.drop(first, shards)
+
+    intercept(source, frames.FetchCopy, move_first_page)
+    request = turn(asked, PROMPT)
+    assert request.stats.reused == FULL
+    assert exact(request)
+
+
 def test_a_request_that_is_cancelled_during_its_fetch_leaves_nothing(
     device, no_copies, thaw
 ) -> None:
