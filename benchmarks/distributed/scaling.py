@@ -56,7 +56,8 @@ class Row(NamedTuple):
     profile: str
     speeds: tuple[float, ...]
     room: float = 1.4
-    """The devices' memory for experts, over the model's."""
+    """The devices' memory for experts, divided by the model's. On Wi-Fi, a swarm uses only as many
+    devices as the model needs: three of four at 1.4."""
 
 
 ROWS = {
@@ -66,7 +67,7 @@ ROWS = {
     "mixed": Row(HALF_QWEN, "lan", (1, 0.5, 0.5, 0.5), room=4),
     "dense-4": Row(DENSE_QWEN, "lan", (1, 1, 1, 1)),
     "granite-4": Row(driver.GRANITE, "lan", (1, 1, 1, 1)),
-    "granite-wifi-4": Row(driver.GRANITE, "wifi", (1, 1, 1, 1)),
+    "granite-wifi-4": Row(driver.GRANITE, "wifi", (1, 1, 1, 1), room=1.15),
     "granite-2": Row(driver.GRANITE, "lan", (1, 1)),
 }
 

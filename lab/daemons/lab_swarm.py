@@ -137,7 +137,8 @@ def devices_of(other: Checkout) -> type[LabDevice]:
 
     class OtherDevice(LabDevice):
         checkout = other
-        program = (other.python.with_name("coeld"),)
+        program = "env", f"PYTHONPATH={other.folder}", other.python.with_name("coeld")
+        """Scripts put this checkout on PYTHONPATH, which would precede the other's package."""
 
         def start(self, command: Sequence[str | Path] = (), folder: Path = other.folder) -> Self:
             return super().start(command, folder)
