@@ -22,7 +22,7 @@ from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.forwarding import protocol
 from coeld.agent.forwarding.forwarder import Forwarder
-from coeld.agent.forwarding.frame_writer import FrameWriter
+from coeld.agent.forwarding.frame_writer import TOKENS_INTERVAL_S, FrameWriter
 from coeld.agent.forwarding.protocol import ForwardedRequest, Frame, LoadQuery, SharedRecall
 from coeld.agent.support.tasks import run_until
 from coeld.errors import CoeldError, NoModel, Overloaded, Unavailable, Updating
@@ -72,7 +72,8 @@ class Coordinating:
 
         tables = (slot.placement.table for slot in self._node.slots if slot.placement)
         grace_s = max((table.grace_s.get(self._forwarder.me, 0.0) for table in tables), default=0.0)
-        return _FramesResponse(answer, deadline_s + grace_s)
+        interval_s = min(TOKENS_INTERVAL_S, deadline_s / protocol.BEATS_PER_DEADLINE)
+        return _FramesResponse(answer, deadline_s + grace_s, interval_s)
 
     def _sender(self, request: Request) -> NodeId:
         """Raises HTTPException."""
@@ -143,9 +144,12 @@ class _FramesResponse(Response):
     """
 
     def __init__(
-        self, answer: Callable[[SendFrame], Coroutine[Any, Any, None]], silence_s: float
+        self,
+        answer: Callable[[SendFrame], Coroutine[Any, Any, None]],
+        silence_s: float,
+        interval_s: float,
     ) -> None:
-        self._answer, self._silence_s = answer, silence_s
+        self._answer, self._silence_s, self._interval_s = answer, silence_s, interval_s
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def write(body: bytes) -> None:
@@ -153,7 +157,7 @@ class _FramesResponse(Response):
 
         writer = FrameWriter(scope["state"]["socket"], write)
         await send({"type": "http.response.start", "status": 200})
-        await run_until(writer.run(self._silence_s), self._answer(writer.put))
+        await run_until(writer.run(self._silence_s, self._interval_s), self._answer(writer.put))
         await send({"type": "http.response.body", "body": bytes(writer.queued)})
 
 

@@ -3,6 +3,9 @@
 TCP's short timers (coeld.host.retransmission) hold only while few packets are in flight. So frames
 wait until the earlier ones are acknowledged, and then go together; the entry acknowledges at once.
 Nagle's algorithm does not suffice, because TCP's loss recovery sends data that it holds back.
+
+Each write costs both agents processor time that their engines could use. So the tokens of a fast
+answer go a few at a time. The first token and the end of an answer are not delayed.
 """
 
 import asyncio
@@ -14,8 +17,11 @@ from typing import Final
 from coeld.agent.forwarding.protocol import Frame, encode_frame
 from coeld.host.retransmission import LOSSES, tune, use_congestion
 from coeld.host.tcp import tcp_info
+from coeld.wire.requests import TokensSent
 
 POLL_S: Final = 0.002
+TOKENS_INTERVAL_S: Final = 0.05
+"""After a write with tokens, the next one waits this long, or until a beat is due."""
 QUEUED_BYTES_MAX: Final = 64 << 10
 """Beyond this, `put` waits."""
 
@@ -28,6 +34,7 @@ class FrameWriter:
         self._sock, self._write = sock, write
         self.queued = bytearray()
         """Holds the frames that are not written yet."""
+        self._has_tokens = False
         self._added, self._written = asyncio.Event(), asyncio.Event()
         tune(sock, LOSSES)
         use_congestion(sock, b"reno")
@@ -37,17 +44,20 @@ class FrameWriter:
             self._written.clear()
             await self._written.wait()
         self.queued += encode_frame(frame)
+        self._has_tokens |= any(isinstance(event, TokensSent) for event in frame)
         self._added.set()
 
-    async def run(self, silence_s: float) -> None:
+    async def run(self, silence_s: float, interval_s: float) -> None:
         """Return when retransmissions have had no ACK for `silence_s`. An entry that only reads
         slowly still acknowledges, and is waited for."""
         while await self._added.wait() and await self._wait_for_ack(silence_s):
             self._added.clear()
-            data = bytes(self.queued)
+            data, had_tokens, self._has_tokens = bytes(self.queued), self._has_tokens, False
             await self._write(data)
             del self.queued[: len(data)]
             self._written.set()
+            if had_tokens:
+                await asyncio.sleep(interval_s)
 
     async def _wait_for_ack(self, silence_s: float) -> bool:
         """Return whether everything that was written has been acknowledged."""

@@ -32,7 +32,7 @@ def test_frames_wait_for_the_ack_and_then_go_together(ends, monkeypatch) -> None
     async def main() -> None:
         written = asyncio.Queue()
         writer = FrameWriter(sender, written.put)
-        running = asyncio.create_task(writer.run(silence_s=60))
+        running = asyncio.create_task(writer.run(silence_s=60, interval_s=0))
         await writer.put(FRAMES[0])
         await writer.put(FRAMES[1])
         third = asyncio.create_task(writer.put(FRAMES[2]))
@@ -45,3 +45,24 @@ def test_frames_wait_for_the_ack_and_then_go_together(ends, monkeypatch) -> None
 
     asyncio.run(asyncio.wait_for(main(), 20))
     assert sender.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).startswith(b"reno")
+
+
+def test_tokens_after_the_first_go_together_and_the_first_waits_for_no_beat(ends) -> None:
+    sender, receiver, unread = ends
+    receiver.recv(unread, socket.MSG_WAITALL)
+
+    async def main() -> None:
+        written = asyncio.Queue()
+        writer = FrameWriter(sender, written.put)
+        running = asyncio.create_task(writer.run(silence_s=60, interval_s=3600))
+        for frame in [], FRAMES[0]:
+            await writer.put(frame)
+            assert await written.get() == encode_frame(frame)
+        for frame in FRAMES[1:]:
+            await writer.put(frame)
+            await asyncio.sleep(0)
+        assert written.empty()
+        assert writer.queued == encode_frame(FRAMES[1]) + encode_frame(FRAMES[2])
+        running.cancel()
+
+    asyncio.run(asyncio.wait_for(main(), 20))
