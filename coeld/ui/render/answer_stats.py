@@ -14,6 +14,7 @@ def stats_lines(usage: dict[str, Any], detailed: bool) -> Iterator[str]:
         topics = {
             "prompt": _prompt(usage),
             "computing": _computing(ours),
+            "back end": _backend(ours),
             "rows": _rows(ours["wire"]),
             "traffic": _traffic(ours),
         }
@@ -67,6 +68,11 @@ def _computing(ours: dict[str, Any]) -> str:
     if patches := wire.get("fused_patches"):
         text += f"; fusing frames saved {patches:,} image patches"
     return text
+
+
+def _backend(ours: dict[str, Any]) -> str:
+    rows = ours.get("onnxruntime_rows")
+    return f"ONNX Runtime computed {rows:,} expert rows" if rows else ""
 
 
 def _rows(wire: dict[str, Any]) -> str:

@@ -41,3 +41,8 @@ def test_pruning_saves_computing_and_rows_and_rounding_the_rest() -> None:
 
 def test_names_stay_text() -> None:
     assert all(map(str.isprintable, stats(coordinator="\x1b[2J", devices=["\x1b[2J"])))
+
+
+def test_the_rows_of_onnx_runtime_are_shown_if_there_are_any() -> None:
+    assert stats(onnxruntime_rows=1234)[2] == "back end:  ONNX Runtime computed 1,234 expert rows"
+    assert stats(onnxruntime_rows=0) == stats()
