@@ -1,176 +1,93 @@
 """The demo: an encrypted swarm on loopback takes a model through the four stages of CoEL.
 
-Every device gets a memory budget that cannot hold the whole model; all but one can. With two
-devices the survivor alone cannot hold it, so there the killed device is started again at once and
-the answer waits for it.
+The devices have unequal memory budgets, and none can hold the whole model. One is killed, and
+returns with ONNX Runtime as its back end.
 """
 
 import argparse
 import contextlib
-import io
+import math
 import os
 import shutil
 import signal
 import subprocess
 import sys
-import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
 
+from coeld.engine.model.ort.cpu import memory_factor
 from coeld.engine.model.verification import ROUNDING
 from coeld.engine.serving.pruning.pruner import store_schedules
+from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from coeld.swarm.deployment.triggers import GRACE_S
-from coeld.ui import cli
-from coeld.ui.render.answer_stats import stats_lines
-from coeld.ui.render.columns import COLUMNS, wrapped
-from coeld.ui.render.word_wrap import WordWrapper
 from coeld.wire.ipc.backend import BackendStatus
 from lab.daemons.driver import (
-    ANSWER_TOKENS,
     COELD,
+    GRANITE,
     ORGANISE_S_MAX,
     ROOT,
     Device,
     Failed,
     check_swarm,
-    divided_swarm,
     drain,
+    free_ports,
+    new_key,
     print_now,
     request,
     stop,
-    stream,
     wait_settled,
 )
 from lab.models import small_moe
+from lab.waiting import until
 from scripts import demo_model
+from scripts.demo_output import LETTER, QUESTION, Answer, Transcript, ask, coeld, say, stage
 
-LETTER = Path(__file__).with_name("demo_letter.txt")
-QUESTION = "When and why is it closed?"
-LETTER_ANSWER_TOKENS = 32
 KL_BUDGET = 0.03
 KILL_AT_PIECE = 10
-SILENT_S_MAX = 10
+LAST_QUESTION = "What is the capital of France?"
+VICTIM = -2
+"""This is the index of the device that is killed: it has the second largest budget."""
 
 
-class Answer(NamedTuple):
-    pieces: list[str]
-    usage: dict[str, Any]
+def budgets_mb(manifest: Manifest, count: int, backend: str) -> list[int]:
+    """Return ascending budgets. Those of three devices hold 20, 30 and 65 % of the layers.
+
+    Without the victim, half of its part is missing. Its return therefore pays even on a machine
+    that has no spare core for it."""
+    steps = range(2, count + 1)
+    parts = [step / sum(steps) / 2 for step in steps]
+    parts.append((1 + parts[-1]) / 2)
+    demand = manifest.demand()
+    factor = memory_factor(manifest) if backend == "onnxruntime" else 1
+    sizes = (demand.trunk_bytes + part * demand.bytes_of(demand.all_lots) for part in parts)
+    return [math.ceil(factor * size / 1e6) for size in sizes]
 
 
-class Transcript(io.StringIO):
-    """Passes the output on to the terminal, and keeps it."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._written_s = time.monotonic()
-
-    @contextlib.contextmanager
-    def reporting_waits(self) -> Iterator[None]:
-        """Says on stderr that the demo still runs, whenever it has been silent after a line."""
-        ended = threading.Event()
-
-        def watch() -> None:
-            while not ended.wait(1):
-                silent_s = time.monotonic() - self._written_s
-                if silent_s >= SILENT_S_MAX and self.getvalue()[-1:] in ("", "\n"):
-                    print("\033[2mwaiting for the devices ...\033[0m", file=sys.stderr)
-                    self._written_s = time.monotonic()
-
-        watcher = threading.Thread(target=watch, name="demo.waits")
-        watcher.start()
-        try:
-            yield
-        finally:
-            ended.set()
-            watcher.join()
-
-    def write(self, text: str) -> int:
-        self._written_s = time.monotonic()
-        print(text, end="", file=sys.__stdout__, flush=True)
-        return super().write(text)
-
-    def draw(self, path: Path) -> None:
-        from rich.console import Console
-        from rich.text import Text
-
-        console = Console(record=True, width=COLUMNS, file=io.StringIO())
-        console.print(Text.from_ansi(self.getvalue().strip()))
-        console.save_svg(str(path), title="scripts/demo", unique_id="coeld-demo")
-
-
-def say(text: str) -> None:
-    print_now("\n".join(wrapped(text)))
-
-
-def stage(title: str) -> None:
-    print_now(f"\n\033[1;36m{title}\033[0m")
-
-
-def show_command(command: str) -> None:
-    print_now(f"\033[1m$ coeld {command}\033[0m")
-
-
-def coeld(device: Device, command: str, grep: str = "") -> None:
-    """Run a command at a device, and show the lines of its output that contain `grep`."""
-    show_command(f"{command} | grep '{grep}'" if grep else command)
-    with contextlib.redirect_stdout(io.StringIO()) as output:
-        status = cli.main([*command.split(), "--socket", str(device.socket)])
-    lines = [line for line in output.getvalue().splitlines() if grep in line]
-    if status or not lines:
-        raise Failed(f"`coeld {command}` has shown nothing")
-    print_now("\n".join(lines))
-
-
-def ask(
-    device: Device,
-    prompt: str | None,
-    kl_budget: float = 0,
-    interruption: tuple[int, Callable[[], str]] | None = None,
-) -> Answer:
-    """Show an answer as `coeld ask` does. An `interruption` is called after so many pieces of the
-    text, and what it returns is shown among them."""
-    options = " --stats" * (not interruption) + f" --kl-budget {kl_budget}" * bool(kl_budget)
-    tokens = ANSWER_TOKENS if prompt else LETTER_ANSWER_TOKENS
-    source = f'"{prompt}"' if prompt else f"--max-tokens {tokens} - < prompt.txt"
-    show_command(f"ask{options} {source}")
-    text = prompt or f"{QUESTION}\n\n{LETTER.read_text(encoding='utf-8')}"
-    ours = {"kl_budget": kl_budget}
-    pieces, usage, wrapper = list[str](), dict[str, Any](), WordWrapper(COLUMNS)
-    for chunk in stream(device.socket, text, tokens, model=device.model, x_coeld=ours):
-        usage = chunk.get("usage") or usage
-        if piece := "".join(each["delta"].get("content") or "" for each in chunk["choices"]):
-            pieces.append(piece)
-            print(wrapper.feed(piece), end="", flush=True)
-            if interruption and len(pieces) == interruption[0]:
-                print(wrapper.flush(), end="", flush=True)
-                note = wrapper.feed(f" <{interruption[1]()}>") + wrapper.flush()
-                print(f"\033[31m{note}\033[0m", end="", flush=True)
-    if not (pieces and usage):
-        raise Failed("the answer is incomplete")
-    print_now(wrapper.flush())
-    for line in stats_lines(usage, detailed=not interruption):
-        print_now("\n".join(f"\033[2m{part}\033[0m" for part in wrapped(line)))
-    return Answer(pieces, usage)
+def installed(model: str) -> Manifest:
+    return Store(Path(os.environ["COELD_STORE"])).manifest(model)
 
 
 def prepare(arguments: argparse.Namespace) -> list[Device]:
-    folder, count = ROOT / ".demo", arguments.devices
+    folder, count, model = ROOT / ".demo", arguments.devices, GRANITE
     for earlier in folder.glob("device-*"):
         stop_kept(Device(0, earlier))
         shutil.rmtree(earlier)
-    threads = max(1, (os.cpu_count() or 1) // count)
-    if not arguments.offline:
-        return divided_swarm(folder, count, threads, arguments.backend)
-    say(demo_model.ABOUT)
-    demo_model.install_offline_model(store := Store(folder / "offline-store"))
-    os.environ["COELD_STORE"] = str(store.root)
-    devices = divided_swarm(folder, count, threads, arguments.backend, small_moe.NAME)
-    model = store.manifest(small_moe.NAME).hash
-    for device in devices:
-        store_schedules(device.state / "pruning", model, (demo_model.SCHEDULE,))
+    if arguments.offline:
+        say(demo_model.ABOUT)
+        demo_model.install_offline_model(store := Store(folder / "offline-store"))
+        os.environ["COELD_STORE"], model = str(store.root), small_moe.NAME
+    manifest, key, ports = installed(model), new_key(), free_ports(count)
+    threads, devices = max(1, (os.cpu_count() or 1) // count), []
+    for number, budget_mb in enumerate(budgets_mb(manifest, count, arguments.backend), 1):
+        device = Device(number, folder / f"device-{number}", model, key=key)
+        device.backend = arguments.backend
+        device.configure(ports[number - 1], ports[0], budget_mb, threads)
+        if arguments.offline:
+            device.set(swarm={"spans": False})
+            store_schedules(device.state / "pruning", manifest.hash, (demo_model.SCHEDULE,))
+        devices.append(device)
     return devices
 
 
@@ -199,8 +116,7 @@ def check_onnxruntime(devices: list[Device], undisturbed: Answer, interrupted: A
     for device in devices:
         backend = device.status()["engine"]["backend"]
         say(f"{device.name} computes with {BackendStatus(**backend).describe()}.")
-    shape = Store(Path(os.environ["COELD_STORE"])).manifest(devices[0].model).shape
-    usage = undisturbed.usage
+    shape, usage = installed(devices[0].model).shape, undisturbed.usage
     prompt = usage["prompt_tokens"] - usage["prompt_tokens_details"]["cached_tokens"]
     needed = shape.top_k * (
         (prompt - 1) * (shape.layers - 1) + usage["completion_tokens"] * shape.layers
@@ -214,6 +130,8 @@ def check_onnxruntime(devices: list[Device], undisturbed: Answer, interrupted: A
 def play(devices: list[Device], arguments: argparse.Namespace) -> None:
     first, second = devices[:2]
     stage("1. Perception: the devices measure themselves, and gossip")
+    budgets = ", ".join(f"{each.settings['memory']['budget_mb']:,}" for each in devices)
+    say(f"The devices share this machine's processor, and may use {budgets} MB for weights.")
     started = time.monotonic()
     for device in devices:
         device.start()
@@ -238,22 +156,21 @@ def play(devices: list[Device], arguments: argparse.Namespace) -> None:
         raise Failed("the prompt was not pruned")
 
     stage("4. Update: a device dies in mid-answer, and the model is divided anew")
-    victim = lose_a_device(devices, arguments, exact)
+    lose_a_device(devices, arguments, exact)
+
+    stage("5. Update again: the device returns, and computes with ONNX Runtime")
+    bring_back(devices, arguments.prompt or LAST_QUESTION)
     if arguments.keep:
-        keep(devices, victim)
+        keep(devices)
 
 
-def lose_a_device(devices: list[Device], arguments: argparse.Namespace, exact: Answer) -> Device:
-    """Repeat the exact request, kill the device with the largest share, and return that."""
-    auction = request(devices[0].socket, "GET", "/auction")
-    largest = auction["names"][max(auction["offers"], key=lambda offer: offer["share"])["node"]]
-    victim = next(device for device in devices if device.name == largest)
+def lose_a_device(devices: list[Device], arguments: argparse.Namespace, exact: Answer) -> None:
+    """Repeat the exact request, and kill the victim during its answer."""
+    victim = devices[VICTIM]
     others = [device for device in devices if device is not victim]
 
     def pull_the_plug() -> str:
         victim.kill()
-        if len(devices) == 2:  # one device alone cannot hold the model: the answer waits for it
-            victim.start()
         return f"kill -9 {victim.name}"
 
     middle = min(KILL_AT_PIECE, max(1, len(exact.pieces) // 2))
@@ -266,27 +183,40 @@ def lose_a_device(devices: list[Device], arguments: argparse.Namespace, exact: A
         raise Failed("the text differs from that of the exact answer")
     else:
         say("The texts differ: only the native back end promises the same bits.")
-    if len(devices) == 2:
-        say(f"{victim.name} was started again, since the other cannot hold the model alone.")
-        wait_settled(devices, len(devices), time.monotonic())
-    else:
-        say(f"Standbys have taken over. The swarm gives {victim.name} {GRACE_S:.0f} s to return.")
-        wait_for_round(others[0], without=victim)
-        wait_settled(others, len(others), time.monotonic())
+    say(f"Standbys have taken over. The swarm gives {victim.name} {GRACE_S:.0f} s to return.")
+    wait_for_round(others, lambda shares: victim.name not in shares)
     coeld(others[0], "auction")
-    return victim
 
 
-def wait_for_round(device: Device, without: Device) -> None:
-    """Wait until the device uses the winner of a round in which the other took no part."""
-    deadline_s = time.monotonic() + GRACE_S + ORGANISE_S_MAX
-    while time.monotonic() < deadline_s:
-        auction = request(device.socket, "GET", "/auction")
-        offers = {auction["names"][offer["node"]] for offer in auction["offers"]}
-        if without.name not in offers and auction["round_in_use"] == auction["round"]["number"]:
-            return
-        time.sleep(1)
-    raise Failed(f"the model was not divided anew: see {device.folder}/log.txt")
+def bring_back(devices: list[Device], prompt: str) -> None:
+    """Restart the victim with another back end. Raises Failed unless it then computes experts."""
+    victim, asked = devices[VICTIM], devices[-1]
+    victim.set(engine={"backend": "onnxruntime"})
+    say(f'{victim.name} starts with engine.backend = "onnxruntime", and measures itself again.')
+    victim.start()
+    wait_for_round(devices, lambda shares: shares.get(victim.name, 0) > 0)
+    coeld(asked, "auction")
+    backend = BackendStatus(**victim.wait()["engine"]["backend"])
+    say(
+        f"{victim.name} computes with {backend.describe()}. Its experts take "
+        f"{backend.memory_factor} times their stored size, so it offers less than its budget."
+    )
+    if not ask(asked, prompt).usage["x_coeld"]["onnxruntime_rows"]:
+        raise Failed("ONNX Runtime has computed nothing")
+    say("ONNX Runtime read the weights of the int8 files. A row is one token in an expert's slice.")
+
+
+def wait_for_round(devices: list[Device], wanted: Callable[[dict[str, float]], bool]) -> None:
+    """Wait until these devices use the winner of a round whose shares, by name, are as wanted."""
+
+    def is_in_use() -> bool:
+        auction = request(devices[-1].socket, "GET", "/auction")
+        shares = {auction["names"][offer["node"]]: offer["share"] for offer in auction["offers"]}
+        return wanted(shares) and auction["round_in_use"] == auction["round"]["number"]
+
+    what = f"the model was not divided anew: see {devices[0].folder.parent}/*/log.txt"
+    until(is_in_use, what, within_s=GRACE_S + ORGANISE_S_MAX, poll_s=0.25)
+    wait_settled(devices)
 
 
 def stop_kept(device: Device) -> None:
@@ -298,11 +228,8 @@ def stop_kept(device: Device) -> None:
             time.sleep(0.05)
 
 
-def keep(devices: list[Device], victim: Device) -> None:
-    """Everything runs again and goes on running when the demo has ended."""
-    if victim.process is not None and victim.process.poll() is not None:
-        victim.start()
-        wait_settled(devices, len(devices), time.monotonic())
+def keep(devices: list[Device]) -> None:
+    """Say how to use the devices, which go on running when the demo has ended."""
     path = devices[0].socket
     print_now("\nThe devices keep running. Try:")
     for command in (
@@ -346,7 +273,7 @@ def main() -> int:
         if arguments.keep:
             return 0
         stop(devices)
-        print_now("\nAll devices have stopped. All three answers were complete.")
+        print_now("\nAll devices have stopped. All four answers were complete.")
         print_now("scripts/demo --keep leaves them running, so that you can ask and watch them.")
         return 0
 

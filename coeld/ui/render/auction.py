@@ -116,7 +116,7 @@ def _outcome(bid: BidStatus, last: RoundStatus) -> str:
     if bid.outcome == "dearer":  # the rounded prices may be equal
         more_ns = bid.price_ns - last.bids[0].price_ns
         more = f"{more_ns / 1e6:.1f} ms" if more_ns >= 1e5 else f"{more_ns / 1e3:.3g} µs"
-        return f"{more} dearer"
+        return f"lost by {more}"
     return "leads" if last.open and bid.outcome == "won" else OUTCOMES[bid.outcome]
 
 
