@@ -46,6 +46,7 @@ VOCABULARY = (
     "rollout",
     "copying",
     "facts",
+    "readings",
     "kv_bits",
     "lot_sets",
     "sections",

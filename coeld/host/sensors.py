@@ -27,6 +27,7 @@ from coeld.host.memory import RESERVE_BYTES, anonymous_bytes, default_budget_byt
 from coeld.host.small_files import ROOT
 from coeld.sizing.context import CACHE_SHARE
 from coeld.sizing.facts import FULL_PACE, GpuOffer, Pace, Resources
+from coeld.sizing.readings import Readings
 from coeld.store.store import free_bytes
 from coeld.wire.status_host import (
     REMEDIES,
@@ -185,13 +186,15 @@ class Sensors:
             gpu_name=self._first_gpu.name,
             gpu_memory_bytes=self._first_gpu.memory_total_bytes or 0,
             gpu=speeds.gpu and speeds.gpu.slowed(clock),
-            memory_pressure_percent=memory.pressure_percent,
             sparing=self._sparing or not within(self._hours, time.localtime()),
             disk_mb_per_s=self.disk_mb_per_s,
             offload_bytes=self.offload_bytes,
             disk_free_bytes=self._disk_free_bytes,
             celsius=min(200, max(0, heat.celsius or 0)),
             pace=self._pace(speeds, engine_pid, clock),
+            readings=Readings(
+                memory_pressure_percent=memory.pressure_percent if memory.pressure_known else None,
+            ),
         )
         self._shown = (
             MemoryStatus(**asdict(memory), budget_bytes=fresh.memory_budget_bytes),

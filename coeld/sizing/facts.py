@@ -15,6 +15,7 @@ from msgspec import Meta
 from coeld.ids import Lot, ModelHash
 from coeld.sizing.kv_bits import bytes_in
 from coeld.sizing.lot_sets import LotSet, members
+from coeld.sizing.readings import NO_READINGS, Readings
 
 CHUNK_TOKENS: Final = 128
 """A batch has this many tokens of a prompt in a pipeline, and otherwise at least as many."""
@@ -112,8 +113,6 @@ class Resources:
     unknown."""
     cut_us: int = 0
     """Serving a call from another device takes this much processor time; 0 means unknown."""
-    memory_pressure_percent: int = 0
-    """For this part of the last minute, everything that could run waited for memory."""
     sparing: bool = False
     """It runs on a battery that is low."""
     gpu_name: str = field(default="", kw_only=True)
@@ -131,6 +130,8 @@ class Resources:
     """Its store may hold this much if experts may be offloaded to it. Otherwise this is 0."""
     disk_free_bytes: int = 0
     pace: Pace = FULL_PACE
+    readings: Readings = NO_READINGS
+    """A further measured number belongs in here."""
 
 
 class CoreShare(NamedTuple):

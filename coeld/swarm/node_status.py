@@ -146,6 +146,7 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
         cache_bytes=device.cache_bytes,
         cpu_load_percent=device.cpu_load_percent,
         celsius=device.celsius,
+        readings=device.readings,
         kernel_mb_per_s=device.pace.of(device.kernel_mb_per_s),
         row_mb_per_s=device.pace.of(device.row_mb_per_s),
         speed_percent=device.pace.percent,

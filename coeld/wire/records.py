@@ -22,6 +22,7 @@ from coeld.ids import NodeId
 from coeld.sizing.context import SpillFault
 from coeld.sizing.facts import FULL_PACE, UNSHARED, CoreShare, GpuOffer, Pace
 from coeld.sizing.lot_sets import MODEL_LOTS_MAX
+from coeld.sizing.readings import NO_READINGS, Readings
 from coeld.wire.demand import COUNTER_MAX as COUNTER_MAX
 from coeld.wire.demand import (
     MODELS_MAX,
@@ -315,6 +316,8 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     """Its `requests_max` applies to each stage of a route, because the owner has set no limit."""
     store_format_max: Counter = 9
     """It reads the store formats up to this one. The default describes 0.5.0."""
+    readings: Readings = NO_READINGS
+    """A further measured number belongs in here. 0.5.0 reports none."""
 
     def can_read(self, model: Installed) -> bool:
         return model.store_format <= self.store_format_max

@@ -3,6 +3,7 @@
 from msgspec import Struct
 
 from coeld.ids import NodeId
+from coeld.sizing.readings import NO_READINGS, Readings
 from coeld.wire.status_node import MemberState, WorkloadStatus
 
 
@@ -60,6 +61,7 @@ class GossipedRecord(Struct, kw_only=True):
     wants: dict[str, str]
     """This maps models to the names of their priorities."""
     in_use: list[str]
+    readings: Readings = NO_READINGS
 
 
 class GossipLine(Struct, tag_field="kind"):

@@ -7,6 +7,7 @@ from msgspec import Struct, field
 from coeld.ids import ModelHash, NodeId
 from coeld.sizing.context import SpillFault
 from coeld.sizing.facts import CoreShare
+from coeld.sizing.readings import NO_READINGS, Readings
 from coeld.wire.records import MeasuredLink
 
 MemberState = Literal["alive", "suspect", "dead", "left"]
@@ -111,6 +112,7 @@ class MemberStatus(Struct, kw_only=True):
     """`requests_max` applies to each stage of a route, because no limit is configured."""
     unreadable_models: dict[str, int] = {}
     """Its release is too old for the store format of these models, in these versions."""
+    readings: Readings = NO_READINGS
 
     @property
     def is_present(self) -> bool:

@@ -114,6 +114,7 @@ class GossipFeed:
             busy=record.pace.busy,
             cpu_load_percent=record.cpu_load_percent,
             celsius=record.celsius,
+            readings=record.readings,
             sparing=record.sparing,
             memory_budget_bytes=record.memory_budget_bytes,
             disk_free_bytes=record.disk_free_bytes,

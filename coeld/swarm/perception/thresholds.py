@@ -13,6 +13,7 @@ from typing import Final
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import GpuOffer, Resources
+from coeld.sizing.readings import Readings
 from coeld.swarm.events import Used
 from coeld.wire.copying import updated
 from coeld.wire.records import (
@@ -33,6 +34,7 @@ BUDGET_BAND: Final = 0.9, 1.25
 SPEED_BAND: Final = 1 / 1.3, 1.3
 LOAD_POINTS: Final = 20
 HEAT_POINTS: Final = 7
+PRESSURE_POINTS: Final = 5
 PRESSED_PERCENT: Final = 10
 CALM_PERCENT: Final = 1
 SQUEEZE_S: Final = 30.0
@@ -79,7 +81,7 @@ class Squeeze:
 
     def budget(self, fresh: Resources, now: float) -> int:
         """Return the budget to advertise, given the pressure of the last minute."""
-        pressure, since_s = fresh.memory_pressure_percent, now - self._changed_at
+        pressure, since_s = fresh.readings.memory_pressure_percent or 0, now - self._changed_at
         if pressure >= PRESSED_PERCENT and since_s >= SQUEEZE_S and self.percent > SQUEEZED_MIN:
             self.percent = max(SQUEEZED_MIN, self.percent * 4 // 5)
             self._changed_at = now
@@ -122,7 +124,24 @@ def with_resources(me: DeviceRecord, fresh: Resources, budget_bytes: int) -> Dev
         offload_bytes=fresh.offload_bytes if fresh.disk_mb_per_s else 0,
         offload_mb_per_s=stepped(me.offload_mb_per_s, fresh.disk_mb_per_s),
         sparing=fresh.sparing,
+        readings=_readings(me.readings, fresh.readings),
     )
+
+
+def _readings(old: Readings, new: Readings) -> Readings:
+    """Return the readings to advertise. One that is not listed here is advertised at any change."""
+    return updated(
+        new,
+        memory_pressure_percent=_steadied(
+            old.memory_pressure_percent, new.memory_pressure_percent, PRESSURE_POINTS
+        ),
+    )
+
+
+def _steadied(advertised: int | None, fresh: int | None, noise: int) -> int | None:
+    """Keep the advertised value within `noise` of it. A return to 0 or None is always news."""
+    is_noise = advertised is not None and fresh and abs(fresh - advertised) <= noise
+    return advertised if is_noise else fresh
 
 
 def with_links(

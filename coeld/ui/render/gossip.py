@@ -8,6 +8,7 @@ from coeld.diagnosis.devices import unique_name
 from coeld.ids import NodeId
 from coeld.ui.render.columns import GAP, padded, shortened, wrapped
 from coeld.ui.render.pace import pace_text
+from coeld.ui.render.readings import readings_text
 from coeld.ui.render.swarm_summary import rounded_rtt, workload_text
 from coeld.ui.render.word_wrap import width
 from coeld.wire.status_gossip import (
@@ -119,6 +120,8 @@ class GossipView:
         yield ("processor", ""), _processor(record)
         yield ("memory", ""), _memory(record)
         yield ("GPU", ""), _gpu(record)
+        if readings := readings_text(record.readings):
+            yield ("readings", ""), readings
         yield from ((("links", text), text) for text in self._links(record))
         is_open = {model.name for model in record.models}
         if closed := ", ".join(name for name in record.installed if name not in is_open):

@@ -21,6 +21,7 @@ from coeld.diagnosis.devices import (
 from coeld.host.durations import duration_text
 from coeld.ui.render.columns import COLUMNS, printable, shortened
 from coeld.ui.render.pace import pace_text
+from coeld.ui.render.readings import readings_lines
 from coeld.ui.render.swarm_summary import workload_text
 from coeld.wire.layout import PARTICIPANTS_MAX
 from coeld.wire.status import OLDER_DAEMON, DaemonStatus, RequestStatus
@@ -149,6 +150,8 @@ def _devices(status: DaemonStatus, now: float) -> Iterator[str]:
             is_left_out = member.node in status.node.routes.left_out
             effect = " It is left out, because answers are faster without it." * is_left_out
             yield from _wrapped(f"{names[member.node]} is {text}.{effect}")
+    for text in readings_lines([(names[one.node], one.readings) for one in running]):
+        yield from _wrapped(text)
     if any(one.serving > primary_lots(one, status) for one in running):
         yield "Spare memory holds standby copies, in case a device fails."
     if len({one.name for one in running}) < len(running):

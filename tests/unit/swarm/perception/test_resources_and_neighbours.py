@@ -7,6 +7,7 @@ import pytest
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import Resources
+from coeld.sizing.readings import Readings
 from coeld.swarm.events import Connect
 from coeld.swarm.perception.neighbours import REDIAL_S, Links, neighbours_of, positions
 from coeld.swarm.perception.thresholds import Squeeze, with_resources
@@ -26,6 +27,10 @@ class Advertiser:
         before, budget_bytes = self.record, self.squeeze.budget(fresh, now)
         self.record = with_resources(before, fresh, budget_bytes)
         return self.record != before
+
+
+def pressure(percent: int | None) -> Readings:
+    return Readings(memory_pressure_percent=percent)
 
 
 @pytest.mark.parametrize("seed", range(sized(4, 10)))
@@ -85,7 +90,7 @@ def test_work_for_cuts_is_told_like_speeds(advertised) -> None:
 
 def test_pressure_takes_half_of_the_budget_in_steps_and_calm_gives_it_back() -> None:
     squeeze, now = Squeeze(), 0.0
-    pressed = Resources(1000, 1000, 0, 4000, memory_pressure_percent=30)
+    pressed = Resources(1000, 1000, 0, 4000, readings=pressure(30))
     seen = []
     for _ in range(150):  # five minutes of samples every 2 s
         seen.append(squeeze.budget(pressed, now))
@@ -93,18 +98,24 @@ def test_pressure_takes_half_of_the_budget_in_steps_and_calm_gives_it_back() -> 
     assert seen == sorted(seen, reverse=True)
     assert sorted(set(seen), reverse=True) == [800, 640, 510, 500]
     assert seen.index(640) - seen.index(800) == 15
-    uneasy = replace(pressed, memory_pressure_percent=5)
+    uneasy = replace(pressed, readings=pressure(5))
     assert {squeeze.budget(uneasy, now + at) for at in range(0, 600, 2)} == {500}
-    back = [
-        squeeze.budget(replace(pressed, memory_pressure_percent=0), now + at) for at in range(600)
-    ]
+    back = [squeeze.budget(replace(pressed, readings=pressure(0)), now + at) for at in range(600)]
     assert back == sorted(back)
     assert back[-1] == 1000
 
 
+def test_a_reading_is_advertised_beyond_its_noise_and_when_it_ends(advertised: Advertiser) -> None:
+    seen = []
+    for percent in (None, 0, 5, 6, 2, 0, 1, 9, None):
+        advertised.sample(Resources(1000, 1000, 0, 4000, readings=pressure(percent)), 0.0)
+        seen.append(advertised.record.readings.memory_pressure_percent)
+    assert seen == [None, 0, 0, 6, 6, 0, 0, 9, None]
+
+
 def test_a_shrunken_budget_is_told(advertised) -> None:
     assert advertised.sample(Resources(1000, 1000, 0, 4000), 0.0)
-    assert advertised.sample(Resources(1000, 1000, 0, 4000, memory_pressure_percent=50), 2.0)
+    assert advertised.sample(Resources(1000, 1000, 0, 4000, readings=pressure(50)), 2.0)
     assert advertised.record.memory_budget_bytes == 800
 
 
