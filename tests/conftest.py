@@ -3,7 +3,9 @@
 import gc
 import logging
 import os
+import shutil
 import signal
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +19,7 @@ from lab import SWARM
 from lab.daemons.agents import Daemon
 from lab.daemons.loop_guard import take_findings
 from lab.daemons.mosquitto import Mosquitto
+from lab.isolation import isolate
 from lab.models.importing import import_file, linked
 from lab.models.tiny_gguf import write_tiny_llama
 from lab.sizes import sized
@@ -41,8 +44,10 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("seeded")
 
-if "COELD_STORE" not in os.environ:  # as in scripts/test, and never the user's own store
-    os.environ["COELD_STORE"] = str(Path(__file__).parents[1] / ".demo" / "store")
+STATE_HOME = Path(tempfile.mkdtemp(prefix="coeld-tests-"))
+"""Each worker has its own. It exists before the fixtures, because collecting tests runs code."""
+STATE_HOME.chmod(0o755)  # some tests run commands as another user
+isolate(STATE_HOME)
 
 SERIAL = "tests/broker/", "tests/installed/", "tests/netlab/"
 """These run one after the other: they use mDNS, fixed ports, or labs that take the CPU first."""
@@ -62,6 +67,10 @@ UNGUARDED = "tests/installed/", "tests/netlab/"
 GRANITE_FIXTURES = {"granite_store", "family"}
 WITHOUT_DAEMONS_ENVIRONMENT = {"PYTHONASYNCIODEBUG": "1", "OPENBLAS_NUM_THREADS": "1"}
 """Daemons get neither: they run as users have them, and debug mode makes them five times slower."""
+
+
+def pytest_unconfigure() -> None:
+    shutil.rmtree(STATE_HOME, ignore_errors=True)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Self
 
+from lab import isolation
 from lab.daemons import engine_faults, steady_host
 from lab.daemons.agents import ROOT, Daemon
 from lab.daemons.group import FaultyDevice
@@ -28,7 +29,7 @@ class ReleaseDevice(FaultyDevice):
         (site := self.folder / "site").mkdir(exist_ok=True)
         loader = engine_faults.SITECUSTOMIZE.format(source=faults, folder=str(self.folder))
         (site / "sitecustomize.py").write_text(loader)
-        paths = os.pathsep.join((steady, str(site), str(self.release)))
+        paths = os.pathsep.join((steady, isolation.SITE, str(site), str(self.release)))
         return ["env", f"PYTHONPATH={paths}", sys.executable, "-m", "coeld", *words]
 
     def start(self, command: Sequence[str | Path] = (), folder: Path | None = None) -> Self:

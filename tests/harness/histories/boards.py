@@ -15,6 +15,7 @@ from typing import Any
 
 import psutil
 
+from lab import isolation
 from lab.daemons import steady_host
 from lab.daemons.agents import ROOT, Daemon
 from lab.daemons.loop_guard import guarded
@@ -60,7 +61,7 @@ class ForkServer:
         inherited = {name: text for name, text in os.environ.items() if "COELD_" not in name}
         server = Path(__file__).with_name("fork_server.py")
         command = ["env", f"PYTHONPATH={source}", sys.executable, "-P", server]
-        command = with_site(command, steady_host.SITE)
+        command = with_site(with_site(command, isolation.SITE), steady_host.SITE)
         if Daemon.loop_guard and source == ROOT:
             command = guarded(command, Daemon.loop_guard)
         self.process = subprocess.Popen(

@@ -17,7 +17,9 @@ import pytest
 from msgspec import Struct
 
 from coeld.ui.cli import main
+from lab import isolation
 from lab.daemons.agents import Daemon, UnixConnection
+from lab.daemons.python_path import with_site
 from tests.harness.json_keys import keys_of
 
 TAGS = ".object", ".type", ".role", ".error.code"
@@ -58,6 +60,7 @@ def in_process(words: list[str], typed: str) -> tuple[int, str]:
 
 def from_source(source: Path, words: list[str], typed: str) -> tuple[int, str]:
     command = ["env", f"PYTHONPATH={source}", sys.executable, "-Pm", "coeld", *words]
+    command = with_site(command, isolation.SITE)
     done = subprocess.run(command, input=typed, stdout=subprocess.PIPE, text=True, check=False)
     return done.returncode, done.stdout
 
