@@ -106,7 +106,7 @@ def _engine(engine: EngineStatus) -> Iterator[Check]:
     if engine.trouble == UNLOADED:
         yield Check("engine", UNLOADED)
     elif not engine.trouble:
-        yield Check("engine", f"has {engine.model}")
+        yield Check("engine", f"has loaded {engine.model}")
     if warning := engine.kernels.warning:
         yield Check("kernels", "slower ones are used", warning)
 
@@ -118,15 +118,15 @@ def machine(sensors: SensorsStatus, gpu: GpuStatus | None = None) -> Iterator[Ch
     found = f"{memory.available_bytes / 1e6:,.0f} of {memory.total_bytes / 1e6:,.0f} MB free"
     advice = ""
     if memory.pressure_percent >= PRESSED_PERCENT:
-        found += f", programs wait for it {memory.pressure_percent} % of the time"
+        found += f", programs wait for memory {memory.pressure_percent} % of the time"
         advice = "Memory is short: stop other programs, or choose a smaller model."
     if not memory.pressure_known:
         found += ", pressure unknown (needs a kernel with PSI, booted with psi=1)"
     yield Check("memory", found, advice)
     yield from _heat(sensors.heat)
     if battery:
-        low = "Plug it in: until then it takes only parts that no other device can hold."
-        how = ", spared" if battery.spared else "" if battery.discharging else ", plugged in"
+        low = "Plug this device in. Until then it takes only what no other device can hold."
+        how = ", low" if battery.spared else "" if battery.discharging else ", plugged in"
         yield Check("battery", f"{battery.percent} %{how}", low if battery.spared else "")
     speed = f", reads {disk.read_mb_per_s:,} MB/s" if disk.read_mb_per_s else ""
     full = disk.free_bytes < DISK_FREE_MIN
@@ -157,7 +157,7 @@ def _heat(heat: HeatStatus) -> Iterator[Check]:
     if heat.celsius is not None:
         parts.append(f"{heat.celsius} °C")
     if heat.limit_celsius:
-        parts.append(f"slows down at {heat.limit_celsius}")
+        parts.append(f"slows down at {heat.limit_celsius} °C")
     if heat.clock_mhz and heat.clock_full_mhz:
         parts.append(f"clock {heat.clock_mhz:,} of {heat.clock_full_mhz:,} MHz")
     parts += heat.complaints

@@ -36,14 +36,14 @@ def add_kv_bits_option(parser: argparse.ArgumentParser) -> None:
         type=lambda text: int(text) if text.isdecimal() else text,
         choices=("auto", 8, 16),
         default="auto",
-        help="KV cache precision (default: %(default)s); auto goes by the model's family",
+        help="KV cache precision (default: %(default)s); auto depends on the model's family",
     )
 
 
 def add_measuring_options(parser: argparse.ArgumentParser) -> None:
     """Adds the options of every measurement that runs in this process."""
     parser.add_argument(
-        "--threads", type=integer_in_range(), metavar="N", help="default: automatic"
+        "--threads", type=integer_in_range(), metavar="N", help="CPU threads (default: automatic)"
     )
     add_kv_bits_option(parser)
     parser.add_argument("--store", type=Path, metavar="DIR", help="where models are kept")

@@ -129,15 +129,15 @@ def _markdown(report: Json) -> str:
     if "not_measured" in alone:
         alone_label += f" (not measured: {alone['not_measured']})"
     lines = [
-        f"{report['model']}, {report['prompt_tokens']} + {report['gen_tokens']} tokens, "
-        f"median of {report['repeats']}:",
+        f"{report['model']}, {report['prompt_tokens']} prompt tokens and {report['gen_tokens']} "
+        f"answer tokens, median of {report['repeats']} runs:",
         "",
         "| | prefill tok/s | predicted | decode tok/s | predicted |",
         "|---|---|---|---|---|",
         _table_row(alone_label, alone),
         _table_row(f"swarm of {len(report['devices'])}", swarm),
         "",
-        f"A decoded token in the swarm, in ms: compute {swarm['compute_ms']}, "
+        f"Time per decoded token in the swarm, in ms: compute {swarm['compute_ms']}, "
         f"waiting for peers {swarm['waiting_ms']}, network {swarm['network_ms']}, "
         f"overhead {swarm['overhead_ms']}.",
         *_drafts(swarm),
@@ -168,7 +168,7 @@ def describe_wait(wait: Json | None) -> list[str]:
         choice += f" and loads up to {wait['preload_bytes'] >> 20} MiB of the next weights"
     return [
         f"During an all-reduce this device {choice}.",
-        f"Decode against sleeping, median of {wait['rounds']}: spinning × "
+        f"Decode speed relative to sleeping, median of {wait['rounds']} rounds: spinning × "
         f"{wait['spin_speedup']:.2f}, spinning and loading × {wait['preload_speedup']:.2f}.",
     ]
 

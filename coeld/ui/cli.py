@@ -41,7 +41,7 @@ GROUPS: Final = {
     },
     "connect devices": {
         "invite": "print a code or token with which another device can join",
-        "join": "join a swarm with such a code or token",
+        "join": "join a swarm with a code or token from `coeld invite`",
         "leave": "take this device out of its swarm",
         "remove": "remove a lost, stolen or retired device from the swarm",
     },

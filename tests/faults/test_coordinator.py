@@ -90,7 +90,7 @@ def test_a_faulty_coordinator_is_replaced_at_every_member(group, fault, words) -
     ("settings", "cause"),
     [
         ({"engine": {"kv_copies_on_disk": False}}, "engine.kv_copies_on_disk is off"),
-        ({"device": {"disk_free_mb": 10_000_000}}, "has no room for copies"),
+        ({"device": {"disk_free_mb": 10_000_000}}, "has no room for KV cache copies"),
     ],
     ids=["off", "full"],
 )
@@ -112,7 +112,7 @@ def test_every_member_warns_while_a_conversation_is_beyond_its_copies(
         context = entry.status()["engine"]["context_tokens"]
         prompt = [5] * (context - (rest := 500))  # the prompt alone outgrows its copies
         answer = driver.stream(entry.socket, prompt, rest, 300, model="tiny", ignore_eos=True)
-        warning = f"A conversation on {coordinator.name} has outgrown its copies"
+        warning = f"A conversation on {coordinator.name} has outgrown its KV cache copies"
         assert warning not in said(entry)
         with closing(answer):
             next(answer)

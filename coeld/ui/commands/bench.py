@@ -30,21 +30,21 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=integer_in_range(),
         default=128,
         metavar="N",
-        help="default: %(default)s",
+        help="length of the prompt (default: %(default)s)",
     )
     parser.add_argument(
         "--gen-tokens",
         type=integer_in_range(),
         default=64,
         metavar="N",
-        help="default: %(default)s",
+        help="tokens to generate (default: %(default)s)",
     )
     parser.add_argument(
         "--repeats",
         type=integer_in_range(),
         default=5,
         metavar="N",
-        help="runs to take the median of",
+        help="runs to take the median of (default: %(default)s)",
     )
     parser.add_argument(
         "--share",
@@ -115,7 +115,7 @@ def _run_alone(arguments: argparse.Namespace) -> None:
     if arguments.json:
         print(json.dumps({"model": arguments.model, **asdict(speed)}, default=to_builtins))
     else:
-        print(f"{arguments.model}, {speed.threads} threads, median of {arguments.repeats}")
+        print(f"{arguments.model}, {speed.threads} threads, median of {arguments.repeats} runs")
         print(*_lines(speed), sep="\n")
 
 
@@ -124,16 +124,16 @@ def _lines(speed: "Speed") -> Iterator[str]:
         yield f"  back end {speed.backend}"
     if speed.devices > 1:
         yield (
-            f"  one of {speed.devices} devices, without their {speed.exchanges} exchanges a token: "
-            "add what each takes on your network"
+            f"  one of {speed.devices} devices, without the network time of {speed.exchanges} "
+            "exchanges per token"
         )
     if speed.streams > 1:
-        yield f"  {speed.streams} requests at once; speeds are those of all together"
+        yield f"  {speed.streams} requests at once; speeds are totals of all requests"
     yield f"  prefill {speed.prompt_tokens:5} tokens  {speed.prefill_tokens_per_s:8.1f} tok/s"
     yield f"  decode  {speed.gen_tokens:5} tokens  {speed.decode_tokens_per_s:8.1f} tok/s"
     yield (
-        f"  reads   {speed.token_bytes / 1e6:.1f} MB a token: {speed.bandwidth_share:.0%} of the "
-        f"{speed.memory_mb_per_s / 1000:.1f} GB/s that memory gives"
+        f"  reads   {speed.token_bytes / 1e6:.1f} MB per token: {speed.bandwidth_share:.0%} of the "
+        f"memory bandwidth of {speed.memory_mb_per_s / 1000:.1f} GB/s"
     )
     weights_bytes = speed.weights_bytes
     if speed.offload:
@@ -141,7 +141,7 @@ def _lines(speed: "Speed") -> Iterator[str]:
         yield f"  disk    {offloading(speed.offload)}"
     yield f"  load    {speed.load_s:.2f} s"
     yield (
-        f"  memory  {speed.resident_bytes / 1e6:.0f} MB resident, of them "
+        f"  memory  {speed.resident_bytes / 1e6:.0f} MB resident, including "
         f"{weights_bytes / 1e6:.0f} MB weights and {speed.kv_bytes / 1e6:.0f} MB KV cache"
     )
     for part in speed.parts:

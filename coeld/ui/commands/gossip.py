@@ -12,7 +12,9 @@ from coeld.wire.status_gossip import AnyGossipLine
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_socket_options(parser)
-    parser.add_argument("--once", action="store_true", help="end after the latest records")
+    parser.add_argument(
+        "--once", action="store_true", help="print each device's latest record, and exit"
+    )
     form = parser.add_mutually_exclusive_group()
     form.add_argument("--all", action="store_true", help="also show heartbeats and repetitions")
     form.add_argument("--json", action="store_true", help="print each message as a line of JSON")

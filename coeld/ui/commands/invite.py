@@ -40,7 +40,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="the token is for a new swarm, without this device (default if this device has "
         "neither a running daemon nor a swarm)",
     )
-    parser.add_argument("--json", action="store_true", help='for programs: {"code": …}')
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
 
 
 def run(arguments: argparse.Namespace) -> None:
@@ -118,7 +118,7 @@ def _add_to_stored_swarm(folder: Path, valid_s: int) -> dict[str, Any]:
             add_token(replica, token)
         except OSError as exc:
             raise StartError(f"the state directory cannot be written: {exc}.") from exc
-    print("No daemon runs here. The token works once it does: coeld up", file=sys.stderr)
+    print("No daemon runs here. The token works once you start one: coeld up", file=sys.stderr)
     return _described(token, key.name)
 
 
@@ -129,8 +129,8 @@ def _described(token: Token, swarm: str | None) -> dict[str, Any]:
 def _show_code(answer: dict[str, Any]) -> None:
     print(f"On the new device, within {answer['valid_s'] / 60:.0f} minutes:\n")
     print(f"    coeld join {answer['code']}\n")
-    print("The code is for one device. When that has joined, ask for the next one.")
-    print("Until then, this device announces the invitation by mDNS.")
+    print("The code works for one device. Run `coeld invite` again for the next device.")
+    print("This device announces the invitation by mDNS until the code is used or expires.")
 
 
 def _show_token(answer: dict[str, Any]) -> None:
@@ -139,8 +139,8 @@ def _show_token(answer: dict[str, Any]) -> None:
     effect = f"join the swarm {answer['swarm']!r}" if answer["swarm"] else "form one new swarm"
     print(
         f"\nDevices that start with this token (id {answer['id']}) before "
-        f"{_time(answer['expires_at'])} {effect}.\nKeep it secret. Give it to them as "
-        "COELD_SWARM_TOKEN, or in the file that COELD_SWARM_TOKEN_FILE names.",
+        f"{_time(answer['expires_at'])} {effect}.\nKeep the token secret. Give it to each "
+        "device as COELD_SWARM_TOKEN, or in the file that COELD_SWARM_TOKEN_FILE names.",
         file=sys.stderr,
     )
 
@@ -157,7 +157,7 @@ def _show_list(answer: dict[str, Any]) -> None:
 def _show_revoked(answer: dict[str, Any]) -> None:
     print(f"The token {answer['revoked']} is revoked. Devices that have joined with it stay.")
     if missed := answer["missed"]:
-        print(f"Not reached: {', '.join(missed)}. They accept it until they meet another member.")
+        print(f"Not reached: {', '.join(missed)}. They accept the token until they meet a member.")
 
 
 def _time(unix_s: int) -> str:

@@ -25,7 +25,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="join with the token from `coeld invite --token` in this file; - is standard input",
     )
     parser.add_argument(
-        "--at", default="", metavar="ADDRESS", help="that member's address, if mDNS cannot find it"
+        "--at",
+        default="",
+        metavar="ADDRESS",
+        help="the inviting device's address, if mDNS cannot find it",
     )
     add_socket_options(parser)
 
@@ -38,7 +41,7 @@ def run(arguments: argparse.Namespace) -> None:
     status = daemon_status(path)
     brought = own_models(status, arguments.config)
     if isinstance(secret, str) and not arguments.at:
-        print("Looking for the inviting device by mDNS; --at avoids that.", file=sys.stderr)
+        print("Looking for the inviting device by mDNS (or name it with --at).", file=sys.stderr)
     if status:
         if not status.network.encrypted:
             wait_for_answers(path, "joining restarts the daemon")
@@ -48,7 +51,7 @@ def run(arguments: argparse.Namespace) -> None:
         advice = "`coeld status` shows its progress."
     else:
         swarm, replaced = join_alone(load(arguments.config), secret, arguments.at)
-        advice = "Start it: coeld up"
+        advice = "Start its daemon: coeld up"
     print(f"This device is in the swarm {swarm!r} now. {advice}")
     if replaced:
         print(
@@ -58,8 +61,9 @@ def run(arguments: argparse.Namespace) -> None:
         )
     if brought:
         print(
-            f"It brings these models, which other members may copy: {', '.join(brought)}. If you "
-            "had deleted one from the swarm, delete it again: coeld model rm NAME --everywhere"
+            f"This device has these models, which other members may copy: {', '.join(brought)}. "
+            "If you had deleted one from the swarm, delete it again: "
+            "coeld model rm NAME --everywhere"
         )
         report_after_joining(path)
 

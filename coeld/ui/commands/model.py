@@ -57,7 +57,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     store.add_argument(
         "--store", type=Path, metavar="DIR", help="where models are kept (`model list` says where)"
     )
-    store.add_argument("--config", type=Path, metavar="FILE", help="that the daemon runs with")
+    store.add_argument("--config", type=Path, metavar="FILE", help="the daemon's agent.toml")
     add = commands.add_parser("add", parents=[store], help="install a model")
     add.add_argument("model", metavar="NAME|SOURCE", help=SOURCES)
     add.add_argument(
@@ -81,8 +81,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     listing = commands.add_parser(
         "list", aliases=["ls"], parents=[store], help="show installed and known models"
     )
-    listing.add_argument("--json", action="store_true", help="for programs")
-    listing.add_argument("--socket", type=Path, metavar="PATH", help="of the daemon to ask")
+    listing.add_argument("--json", action="store_true", help="print one JSON object")
+    listing.add_argument("--socket", type=Path, metavar="PATH", help="the daemon's unix socket")
     listing.set_defaults(run=_list)
     copy = commands.add_parser(
         "cp", parents=[store], help="give a model a second name, with optional defaults"
@@ -111,7 +111,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     how.add_argument(
         "--everywhere", action="store_true", help="from all members, also those that are away"
     )
-    remove.add_argument("--socket", type=Path, metavar="PATH", help="of the daemon to ask")
+    remove.add_argument("--socket", type=Path, metavar="PATH", help="the daemon's unix socket")
     remove.set_defaults(run=_remove)
 
 

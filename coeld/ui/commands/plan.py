@@ -85,7 +85,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=integer_in_range(),
         default=128,
         metavar="N",
-        help="default: %(default)s",
+        help="length of the prompt (default: %(default)s)",
     )
     parser.add_argument(
         "--context-tokens",
@@ -112,9 +112,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def _add_device_options(parser: argparse.ArgumentParser) -> None:
     where = parser.add_mutually_exclusive_group()
     where.add_argument(
-        "--devices", metavar="FLEET", help="a fleet.toml, or a line such as 4xraspberry-pi-5,n100"
+        "--devices",
+        metavar="FLEET",
+        help="a fleet.toml, or a list of devices such as 4xraspberry-pi-5,n100",
     )
-    where.add_argument("--swarm", action="store_true", help="the devices of the running swarm")
+    where.add_argument(
+        "--swarm", action="store_true", help="plan for the devices of the running swarm"
+    )
     parser.add_argument(
         "--link",
         type=_link,

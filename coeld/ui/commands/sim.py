@@ -20,20 +20,20 @@ NODES_MAX = 2000
 COLD_NODES_MAX = 200
 """Larger swarms start with all members known, since forming takes quadratic time."""
 ROWS = (
-    ("form_s", "until all devices knew each other", "{} s"),
-    ("settle_s", "until no expert moved, and views were equal", "{} s"),
-    ("bytes_per_node_s", "sent at rest, per device", "{:,} bytes/s"),
-    ("bytes_per_node_s_max", "the same, the busiest device", "{:,} bytes/s"),
-    ("rounds_to_all", "gossip rounds until news had reached all", "{}"),
-    ("news_s_max", "the slowest news took", "{} s"),
+    ("form_s", "time until all devices knew each other", "{} s"),
+    ("settle_s", "time until all agreed on a stable layout", "{} s"),
+    ("bytes_per_node_s", "idle gossip sent, mean per device", "{:,} bytes/s"),
+    ("bytes_per_node_s_max", "idle gossip sent by the busiest device", "{:,} bytes/s"),
+    ("rounds_to_all", "gossip rounds until an update reached all devices", "{}"),
+    ("news_s_max", "longest time until an update reached all devices", "{} s"),
     ("crashes", "crashes", "{}"),
-    ("detect_s_p50", "a silent crash was known everywhere, p50", "{} s"),
-    ("detect_s_p99", "the same, p99", "{} s"),
-    ("detect_reset_s_p50", "a crash that reset its links, p50", "{} s"),
-    ("false_suspects", "live devices suspected", "{}"),
-    ("false_dead", "live devices declared dead", "{}"),
+    ("detect_s_p50", "time until all detected a silent crash, p50", "{} s"),
+    ("detect_s_p99", "time until all detected a silent crash, p99", "{} s"),
+    ("detect_reset_s_p50", "time until all detected a crash by TCP reset, p50", "{} s"),
+    ("false_suspects", "running devices wrongly suspected", "{}"),
+    ("false_dead", "running devices wrongly declared dead", "{}"),
     ("moves", "experts loaded during the faults", "{}"),
-    ("heal_s", "until recovery: equal views, all experts served", "{} s"),
+    ("heal_s", "time to recover after the last fault", "{} s"),
 )
 
 
@@ -47,22 +47,26 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=integer_in_range(2, NODES_MAX),
         default=100,
         metavar="N",
-        help="devices (100)",
+        help="number of devices (default: %(default)s)",
     )
-    parser.add_argument("--seed", type=int, default=1, metavar="S")
+    parser.add_argument(
+        "--seed", type=int, default=1, metavar="S", help="random seed (default: %(default)s)"
+    )
     parser.add_argument(
         "--faults",
         default="",
         metavar="LIST",
-        help="name=number,…: loss, dup, reorder (shares of messages), delay (s), crash (per "
-        "minute), partition, asym, slow (shares of devices), stall (s), skew (share)",
+        help="faults to inject, such as loss=0.05,crash=2. loss, dup, reorder: fraction of "
+        "messages; delay: longest delay of a message in seconds; crash: crashes per minute; "
+        "partition, asym, slow: fraction of devices that are cut off, cannot send, or stall; "
+        "stall: longest stall in seconds; skew: relative error of the clocks",
     )
     parser.add_argument(
         "--minutes",
         type=float,
         default=1.0,
         metavar="M",
-        help="duration of the faults (default: 1)",
+        help="simulated minutes of faults (default: 1)",
     )
     parser.add_argument(
         "--engines",
@@ -74,9 +78,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--cold",
         action="store_true",
-        help=f"let them meet one by one, as up to {COLD_NODES_MAX} devices always do (slow)",
+        help="let the devices discover each other at the start (slow); "
+        f"swarms of up to {COLD_NODES_MAX} devices always do",
     )
-    parser.add_argument("--json", action="store_true", help="the figures as one JSON object")
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument("--picture", type=Path, metavar="FILE.svg", help="draw the timeline")
 
 
@@ -134,7 +139,7 @@ def report(outcome: Outcome, wall_s: float) -> None:
         table.add_row(name, "-" if value is None else form.format(value))
     console.print(table)
     for violation in outcome.violations:
-        console.print(f"[bold red]broken promise[/]: {violation}", markup=True)
+        console.print(f"[bold red]failed check[/]: {violation}", markup=True)
     if not outcome.violations:
         console.print("All checks passed: budgets, routes, coverage, equal views, message rates.")
-    console.print(f"trace {figures['trace_sha256']}", soft_wrap=True)
+    console.print(f"SHA-256 of the run: {figures['trace_sha256']}", soft_wrap=True)

@@ -100,7 +100,7 @@ def token(status: DaemonStatus) -> str:
 def devices(status: DaemonStatus) -> "Table":
     """Returns a row per device, with the layers that it computes and those it holds as standby."""
     node, model = status.node, status.node.model
-    columns = "device", "state", "memory", "speed", "load", "layers", "standby"
+    columns = "device", "state", "memory", "speed", "CPU", "layers", "standby"
     table = table_of("devices", *columns)
     shown = {one.node: one for one in describe_devices(status)}
     for member in node.members:
@@ -117,7 +117,7 @@ def devices(status: DaemonStatus) -> "Table":
     for column in table.columns[1:-2]:
         column.no_wrap = True
     table.columns[0].no_wrap = all(len(str(c)) <= UNFOLDED_NAME for c in table.columns[0].cells)
-    table.caption = "* this device"
+    table.caption = "* this device. Speed is the rate at which a device reads weights."
     return table
 
 
@@ -162,7 +162,7 @@ def takeover(status: DaemonStatus) -> str:
         for member in status.node.members
         if member.takeover_s
     ]
-    return f"if a device fails, loading its standby takes: {', '.join(reading)}" if reading else ""
+    return f"time to load standby weights after a failure: {', '.join(reading)}" if reading else ""
 
 
 def request_rates(status: DaemonStatus) -> str:
@@ -174,7 +174,7 @@ def request_rates(status: DaemonStatus) -> str:
             lines.append(
                 f"{names[member.node]}, long-term average per hour:"
                 f" {60 * rates.requests:,.0f} requests, {60 * rates.prompt_tokens:,.0f}"
-                f" prompt tokens, {60 * rates.tokens:,.0f} generated"
+                f" prompt tokens, {60 * rates.tokens:,.0f} answer tokens"
             )
     return "\n".join(lines)
 
@@ -232,7 +232,7 @@ def links(status: DaemonStatus) -> "Table | None":
     names = device_names(status)
     adapters = {path.node: path.adapter for path in status.network.paths}
     table = table_of(
-        "links", "to", "adapter", "state", "messages", "calls", "a call", "RTT p50 p99", "MB/s"
+        "links", "to", "adapter", "state", "messages", "calls", "per call", "RTT p50 p99", "MB/s"
     )
     rows = [
         (link.node or NodeId(""), joined_address(link.host.partition("%")[0], link.port),

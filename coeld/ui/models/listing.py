@@ -36,10 +36,11 @@ Predict = Callable[[str, ModelDemand | int], Row]
 
 STATUS_S: Final = 5.0
 LEGEND: Final = f"""\
-devices: how many like this one hold it in memory; fewer read experts from disk.
-short: memory that is missing from the budgets (memory.budget_mb).
-tok/s: predicted for short prompts; `coeld status` shows the measured speed.
-wait: until the first token after a new prompt of {LONG_PROMPT_TOKENS:,} tokens.
+devices: how many devices like this one hold the whole model in memory.
+from disk: the model runs, but reads some experts from disk, which is slower.
+short: the memory budgets (memory.budget_mb) are too small by this much.
+tok/s: decode speed after a short prompt; `coeld status` shows the measured one.
+prefill: time until the first token, for a new prompt of {LONG_PROMPT_TOKENS:,} tokens.
 * untested with its trained weights; only generated weights have been run."""
 
 
@@ -230,7 +231,7 @@ def _print_available(models: list[Row]) -> None:
         return
     print("\navailable (`coeld run NAME` or `coeld model add NAME`); speeds are predictions:")
     where = "swarm" if models[0]["swarm"] else "device"
-    headings = "download", "devices", f"this {where}", "tok/s", "wait"
+    headings = "download", "devices", f"this {where}", "tok/s", "prefill"
     rows = [_figures(model, model[where]) for model in models]
     widths = [max(map(len, column)) for column in zip(headings, *rows, strict=True)]
 
@@ -246,9 +247,9 @@ def _print_available(models: list[Row]) -> None:
     for model, row in zip(models, rows, strict=True):
         print_row(model["name"] + ("" if model["tested"] else " *"), row)
         notes = [model["description"], model["licence"]]
-        notes += _memory_note(model) or [f"size {size_text(model['installed_bytes'])}"]
+        notes += _memory_note(model) or [f"installed size {size_text(model['installed_bytes'])}"]
         if where == "swarm":
-            notes.append(f"alone: {_fit_text(model['device'], briefly=True)}")
+            notes.append(f"this device alone: {_fit_text(model['device'], briefly=True)}")
         _print_item("; ".join(notes), 2 * GAP)
     print(LEGEND)
 
@@ -270,7 +271,7 @@ def _print_smaller(models: list[Row]) -> None:
 
 
 def _fit_cells(found: Row) -> tuple[str, str, str]:
-    """Returns how a model fits, its speed and its wait. Unknown figures are empty."""
+    """Returns how a model fits, its speed and its prefill time. Unknown figures are empty."""
     if found["offloading"]:
         how = "from disk"
     elif found["fits"]:
@@ -283,9 +284,10 @@ def _fit_cells(found: Row) -> tuple[str, str, str]:
 
 
 def _fit_text(found: Row, briefly: bool = False) -> str:
-    how, speed, wait = _fit_cells(found)
+    how, speed, prefill = _fit_cells(found)
     if not speed:
         return how
     if briefly:
         return f"{speed} tok/s"
-    return f"{how}, {speed} tok/s predicted" + (f", wait {wait}" if wait else "")
+    text = f"{how}, {speed} tok/s predicted"
+    return f"{text}, {prefill} to read {LONG_PROMPT_TOKENS:,} prompt tokens" if prefill else text

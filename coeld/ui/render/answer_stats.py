@@ -30,7 +30,7 @@ def _summary(usage: dict[str, Any]) -> str:
     if speed := ours.get("decode_tokens_per_s"):
         words.append(f"{speed:.1f} tok/s")
     if ours.get("stalls"):
-        words.append(f"waited {sum(ours['stalls']):.1f} s for a lost device or experts")
+        words.append(f"waited {sum(ours['stalls']):.1f} s for a lost device or missing experts")
     if ours.get("gpu"):
         words.append("with a GPU")
     requantized = ours.get("narrow", {})
@@ -59,7 +59,7 @@ def _computing(ours: dict[str, Any]) -> str:
     if (pairs := wire.get("pruned_pairs")) and (exact := wire.get("exact_pairs")):
         saved.append(f"{pairs / exact:.0%} of the prompt's expert work")
     if pages := pruning.get("pages"):
-        saved.append(f"{pruning['skipped_pages'] / pages:.0%} of their reads of KV pages")
+        saved.append(f"{pruning['skipped_pages'] / pages:.0%} of the reads of KV cache pages")
     if why := pruning["reason"]:
         text = f"not pruned ({why})"
     else:
@@ -79,7 +79,7 @@ def _rows(wire: dict[str, Any]) -> str:
     if not (exact := wire.get("exact_token_rows")):
         return ""
     text, unsent = f"{wire['token_rows']:,} token rows sent", exact - wire["token_rows"]
-    return f"{text}; {unsent:,} ({unsent / exact:.0%}) stayed at home" if unsent else text
+    return f"{text}; {unsent:,} ({unsent / exact:.0%}) were pruned and not sent" if unsent else text
 
 
 def _traffic(ours: dict[str, Any]) -> str:
@@ -89,7 +89,7 @@ def _traffic(ours: dict[str, Any]) -> str:
         return ""
     text = f"{_megabytes(size)} to and from {ours.get('coordinator') or 'the coordinator'}"
     if not wire["kl_estimate"]:
-        return f"{text}, without loss"
+        return f"{text}, lossless"
     sent_share = wire["token_rows"] / rows if (rows := wire.get("exact_token_rows")) else 1
     if (unrounded := wire.get("exact_bytes", size) * sent_share) > size:
         return f"{text}; rounding saved about {1 - size / unrounded:.0%}"

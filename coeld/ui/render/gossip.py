@@ -32,7 +32,7 @@ CLAIMS: Final[dict[MemberState, str]] = {
     "left": "{} has left",
 }
 PRIORITIES: Final = {
-    "postponed": "not yet: its devices come and go",
+    "postponed": "postponed: its devices keep going offline",
     "idle": "used earlier",
     "fallback": "an alias's fallback",
     "alias": "an alias's best target",
@@ -40,7 +40,7 @@ PRIORITIES: Final = {
     "default": "its default",
     "warm": "used lately",
     "busy": "in use",
-    "queued": "requests wait",
+    "queued": "requests are waiting",
 }
 
 Topic = tuple[str, str]
@@ -144,7 +144,7 @@ class GossipView:
             yield "all like gigabit Ethernet" if record.probed else "none measured"
         peers: dict[str, list[str]] = {}
         for link in record.links:
-            speeds = f"{rounded_rtt(link.rtt_us)}, {_speed(link.mb_per_s)}"
+            speeds = f"round trip {rounded_rtt(link.rtt_us)}, {_speed(link.mb_per_s)}"
             peers.setdefault(speeds, []).append(self._name(link.node))
         yield from (f"{speeds} to {', '.join(sorted(names))}" for speeds, names in peers.items())
 
@@ -154,7 +154,7 @@ class GossipView:
 
 def _processor(record: GossipedRecord) -> str:
     parts = [
-        f"decodes at {_speed(record.kernel_mb_per_s)}"
+        f"reads weights at {_speed(record.kernel_mb_per_s)}"
         if record.kernel_mb_per_s
         else "not measured",
         f"load {record.cpu_load_percent} %",
@@ -168,7 +168,7 @@ def _processor(record: GossipedRecord) -> str:
 def _memory(record: GossipedRecord) -> str:
     disk = f"disk {record.disk_free_bytes / 1e9:,.0f} GB free"
     if record.disk_mb_per_s:
-        disk += f", {_speed(record.disk_mb_per_s)}"
+        disk += f", reads {_speed(record.disk_mb_per_s)}"
     return f"offers {record.memory_budget_bytes / 1e6:,.0f} MB; {disk}"
 
 
@@ -176,7 +176,7 @@ def _gpu(record: GossipedRecord) -> str:
     if not (record.gpu_name or record.gpu_mb_per_s):
         return "none"
     memory = f"{record.gpu_memory_bytes / 1e6:,.0f} MB" if record.gpu_memory_bytes else ""
-    use = f"decodes at {_speed(record.gpu_mb_per_s)}" if record.gpu_mb_per_s else "not in use"
+    use = f"reads weights at {_speed(speed)}" if (speed := record.gpu_mb_per_s) else "not in use"
     return ", ".join(filter(None, (record.gpu_name, memory or "shared memory", use)))
 
 

@@ -30,9 +30,9 @@ from coeld.wire.status_node import MemberStatus
 REQUESTS_SHOWN: Final = 4
 LINKS: Final = {"cable": "cable", "wifi": "Wi-Fi", "tunnel": "virtual"}
 SPILL_FAULTS: Final = {
-    "full": "The disk of {} has no room for copies: free some.",
+    "full": "The disk of {} has no room for KV cache copies: free some space.",
     "failing": "The disk of {} is read-only or fails: see the log there.",
-    "slow": "The disk of {} takes copies more slowly than they come.",
+    "slow": "The disk of {} is too slow to keep up with the KV cache copies.",
 }
 NO_VERDICT: Final = "The daemon runs an older version of coeld than this command: restart it."
 
@@ -108,7 +108,7 @@ def _unprotected(status: DaemonStatus) -> str:
     faults = (
         SPILL_FAULTS[one.spill_fault].format(shown[one.node]) for one in members if one.spill_fault
     )
-    cause = "Copies are still on their way, or a device keeps none on disk."
+    cause = "KV cache copies are still being sent, or a device keeps none on disk."
     if not status.agent.kv_copies_on_disk:
         cause = "engine.kv_copies_on_disk is off here."
     advice = " ".join(faults) or cause
@@ -121,8 +121,8 @@ def _unprotected(status: DaemonStatus) -> str:
         )
     if names := [shown[one.node] for one in members if one.lacks_kv_copies]:
         return (
-            f"A conversation on {', '.join(names)} has outgrown its copies, so a failure would "
-            f"pause it for longer. {advice}"
+            f"A conversation on {', '.join(names)} has outgrown its KV cache copies, so a failure "
+            f"would pause it for longer. {advice}"
         )
     return ""
 
@@ -133,7 +133,7 @@ def _devices(status: DaemonStatus, now: float) -> Iterator[str]:
     names = {one.node: shortened(one.name) for one in devices}
     states = {one.node: one.state for one in devices if one.is_running}
     running = [members[node] for node in states]
-    rows = [("device", "state", "share", "memory used", "link")]
+    rows = [("device", "state", "share", "memory used", "link, round trip")]
     rows += [(names[one.node], states[one.node], *_figures(one, status)) for one in running]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     widths[0] = max(widths[0], *map(len, names.values()))

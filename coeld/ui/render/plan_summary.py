@@ -33,7 +33,7 @@ def summary_lines(
     if devices_needed and devices_needed > len(plan.machines):
         largest = max(plan.machines, key=lambda machine: machine.budget_bytes)
         lines.append(
-            f"{devices_needed} devices like {largest.name} would hold all of it in memory."
+            f"{devices_needed} devices like {largest.name} would hold the whole model in memory."
         )
     lines += [smaller_text(smaller)] if smaller else []
     warnings = [*_unmet_context(plan), *_failure(plan)]
@@ -61,8 +61,8 @@ def _fit(plan: Forecast) -> str:
         tokens = plan.request_tokens or plan.usage.context_tokens
         return f"Fits in memory, with a context of {tokens:,} tokens."
     if plan.layout:
-        context = f"{plan.usage.context_tokens:,} tokens"
-        return f"Does not fit: the weights do, but {missing} are missing for {context}."
+        context = f"a context of {plan.usage.context_tokens:,} tokens"
+        return f"Does not fit: the weights fit, but {missing} are missing for {context}."
     return f"Does not fit: {missing} of memory are missing."
 
 
@@ -82,13 +82,13 @@ def _failure(plan: Forecast) -> list[str]:
     tokens = full.context_tokens
     if not full.survivors_tokens_per_s:
         held = max((e.context_tokens for e in losses if e.survivors_tokens_per_s), default=0)
-        what = f"{tokens:,} tokens, but {held:,}" if held else "the model"
+        what = f"{tokens:,} tokens, only {held:,}" if held else "the model"
         return [f"After a failure, the others cannot hold {what}. One more device would help."]
-    unknown = ", and while disks of unknown speed read" if full.weights_s is None else ""
+    unknown = ", plus the time to read disks of unknown speed" if full.weights_s is None else ""
     return [
-        f"A failure at {tokens:,} tokens pauses an answer for {rough_duration(full.pause_s)}"
-        f"{unknown}. Until the device is back, it has {_rounded(full.survivors_tokens_per_s)} "
-        f"instead of {_rounded(full.tokens_per_s)} tok/s.",
+        f"A device's failure at {tokens:,} tokens of context pauses an answer for "
+        f"{rough_duration(full.pause_s)}{unknown}. Until the device is back, the speed is "
+        f"{_rounded(full.survivors_tokens_per_s)} instead of {_rounded(full.tokens_per_s)} tok/s.",
         *_spilling(plan, tokens),
         *_requantizing(plan),
     ]
@@ -107,7 +107,7 @@ def _spilling(plan: Forecast, tokens: int) -> list[str]:
         return []
     return [
         f"Beyond {copied_tokens(plan.memories):,} tokens, KV cache copies take up to {_gb(size)} "
-        "on each disk, beside device.disk_free_mb."
+        "on each disk, in addition to device.disk_free_mb."
     ]
 
 
@@ -116,7 +116,10 @@ def _requantizing(plan: Forecast) -> list[str]:
     is_short = plan.demand.missing_bytes(rooms_bytes(plan.demand, survivors))
     if not (is_short and plan.demand.requantized_lot_bytes):
         return []
-    return ["The others may then requantize and prefill it again, unless memory.narrow is false."]
+    return [
+        "The other devices may then requantize experts to 4 bits and read the prompt again, unless "
+        "memory.narrow is false."
+    ]
 
 
 def _gb(size: int) -> str:
@@ -210,4 +213,4 @@ def _advice(plan: Forecast, changes: Changes) -> str:
         return f"more devices, fewer bits, or `budget_mb = {budget_mb}` under [memory] on each"
     if plan.requantized or plan.resident:
         return "more memory, or a smaller model"
-    return "a smaller model or faster devices; one more gains little"
+    return "a smaller model or faster devices; one more device gains little"

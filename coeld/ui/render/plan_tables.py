@@ -142,8 +142,8 @@ def show(
             _show_protection(console, plan)
     elif plan.layout:
         console.print(
-            "A lower memory.budget_mb (here --budget-mb) means fewer replicas, and leaves more "
-            "memory for buffers and the KV cache."
+            "A lower memory.budget_mb (here --budget-mb) means fewer standby weights, and leaves "
+            "more memory for buffers and the KV cache."
         )
     console.print(_changes(plan, tried))
     if shape and shape.published:
@@ -184,8 +184,8 @@ def _show_memory(console: Console, plan: Forecast) -> None:
     peak_mb = plan.memories[plan.asker].tokenizer / 1e6
     console.print(
         f"Buffers include {ENGINE_BYTES / 1e6:.0f} MB for the engine, {WORKER_BYTES / 1e6:.0f} MB "
-        f"for its worker process, and on the asked device {peak_mb:.0f} MB for the tokenizer's "
-        "peak.\n"
+        f"for its worker process, and {peak_mb:.0f} MB for the tokenizer on the device that gets "
+        "the request.\n"
         f"The KV cache holds {most:,} tokens of all requests together{precision}. By default "
         f"one request may have {plan.request_tokens:,} (engine.context_tokens)."
     )
@@ -218,7 +218,8 @@ def _show_speed(console: Console, plan: Forecast) -> None:
 
 
 def _losses(plan: Forecast) -> Table:
-    table = table_of("when another device is lost", "device", "replicas", "disk", "reads")
+    headings = "device", "standby weights", "disk speed", "load time"
+    table = table_of("when another device is lost", *headings)
     for index, (machine, seconds) in enumerate(zip(plan.machines, plan.takeovers_s, strict=True)):
         copied_bytes = plan.demand.bytes_of(plan.held[index] & ~plan.owned[index])
         disk = f"{machine.disk_mb_per_s} MB/s{'' if machine.disk_measured else ', estimated'}"
@@ -232,31 +233,35 @@ def _losses(plan: Forecast) -> Table:
 
 
 def _show_protection(console: Console, plan: Forecast) -> None:
+    in_memory = min(plan.protected_tokens, copied_tokens(plan.memories))
     console.print(
         f"Copies of the KV cache protect {plan.protected_tokens:,} tokens of all requests, and "
-        f"stay in memory up to {min(plan.protected_tokens, copied_tokens(plan.memories)):,}."
+        f"stay in memory up to {in_memory:,} tokens."
     )
     if not (losses := plan.losses):
         return
-    headings = "tokens", "weights", "KV copies", "computed again", "pause", "tok/s"
-    table = table_of("what a loss costs", *headings)
+    headings = "context", "load weights", "load KV", "recompute", "pause", "tok/s after"
+    table = table_of("what the loss of a device costs", *headings)
     for loss in losses:
         speed = loss.survivors_tokens_per_s
         table.add_row(
             f"{loss.context_tokens:,}",
             *("?" if s is None else f"{s:.1f} s" for s in (loss.weights_s, loss.copies_s)),
-            f"{loss.recomputed_tokens:,} in {duration_text(loss.recompute_s)}",
+            f"{loss.recomputed_tokens:,} tokens in {duration_text(loss.recompute_s)}",
             duration_text(loss.pause_s) if speed else "no room",
             f"{speed:.1f} of {loss.tokens_per_s:.1f}",
         )
     console.print(table)
-    console.print("Weights and KV copies are read from disk. The pause includes the call deadline.")
+    console.print(
+        "The context is in tokens. Weights and KV copies are loaded from disk. The pause includes "
+        "the timeout that detects the failure (engine.call_deadline_ms)."
+    )
 
 
 def _takeover_text(seconds: float | None) -> str:
     if seconds is None:
         return "?"
-    return f"for {seconds:.1f} s" if seconds else "nothing"
+    return f"{seconds:.1f} s" if seconds else "none"
 
 
 def _weights_bytes(plan: Forecast) -> int:
@@ -271,7 +276,7 @@ def _lots_bytes(plan: Forecast, index: int) -> int:
 
 
 def _devices(plan: Forecast) -> Table:
-    table = table_of("devices", "device", "budget", "owns", "holds", "speed", "link")
+    table = table_of("devices", "device", "budget", "share", "layers", "memory speed", "link")
     for index, machine in enumerate(plan.machines):
         runs = lot_runs(plan.owned[index], plan.demand.experts)
         what = f"parts of {len({layer for layer, *_ in runs})} layers"
@@ -306,7 +311,7 @@ def show_known() -> None:
     console = Console(highlight=False)
     console.print("shapes: " + ", ".join(shipped("shapes")))
     console.print("types: " + ", ".join(NAMES))
-    table = table_of("profiles", "name", "weights", "rows", "device and source")
+    table = table_of("profiles", "name", "decode", "prefill", "device and source")
     for column in table.columns[:-1]:
         column.no_wrap = True
     for name, profile in profiles().items():
@@ -315,3 +320,5 @@ def show_known() -> None:
         rows = f"{profile.row_mb_per_s / 1000:.1f}"
         table.add_row(name, speed, rows, f"{profile.title}\n{source}")
     console.print(table)
+    console.print("decode: the speed at which the device reads weights.")
+    console.print("prefill: GB of 8-bit weights that it processes per second, times the tokens.")

@@ -27,7 +27,7 @@ def served(model: OpenModelStatus, routes: RoutesStatus) -> str:
 def workload_text(workload: WorkloadStatus | WorkloadSummary) -> str:
     users = f"{workload.users} users" if workload.users > 1 else "1 user"
     prompts, answers = workload.prompt_tokens, workload.answer_tokens
-    return f"{users}, {prompts:,} new prompt tokens and answers of {answers:,}"
+    return f"{users}, {prompts:,} new prompt tokens and {answers:,} answer tokens"
 
 
 def rounded_rtt(rtt_us: int) -> str:

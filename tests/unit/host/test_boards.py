@@ -55,7 +55,7 @@ def pi(tmp_path: Path) -> Pi:
 
 def test_a_warm_pi_keeps_its_full_speed_and_is_not_blamed(pi: Pi, caplog) -> None:
     assert [pi.offers(celsius, 2) for celsius in (68, 75, 79, 78)] == [100] * 4
-    found = "78 °C, slows down at 80, clock 2,400 of 2,400 MHz"
+    found = "78 °C, slows down at 80 °C, clock 2,400 of 2,400 MHz"
     assert heat_checks(pi.sensors) == [Check("heat", found)]
     assert not caplog.records
 
@@ -79,7 +79,7 @@ def test_speeds_that_were_measured_on_a_hot_pi_are_not_lowered_again(pi: Pi) -> 
 def test_a_hot_pi_gets_advice_and_shows_no_clock(pi: Pi) -> None:
     pi.offers(86)
     (check,) = heat_checks(pi.sensors)
-    assert check.found == "86 °C, slows down at 80, too hot, takes less work"
+    assert check.found == "86 °C, slows down at 80 °C, too hot, takes less work"
     assert "add a fan" in check.advice
 
 

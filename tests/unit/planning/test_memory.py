@@ -108,7 +108,7 @@ def test_the_command_shows_memory_and_what_to_do_when_the_context_is_too_long(ca
     assert main(long) == 3
     said = " ".join(capsys.readouterr().out.split())
     assert "KV copies" in said
-    assert "the weights do" in said
+    assert "the weights fit" in said
     assert main([*long, "--budget-mb", "4500"]) == 0
 
 

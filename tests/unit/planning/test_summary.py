@@ -26,8 +26,9 @@ def test_it_gives_the_pause_at_the_full_context_and_the_speed_afterwards(model) 
     assert full.context_tokens == plan.request_tokens > 100_000
     assert plan.losses[0].pause_s < full.pause_s <= 60
     assert 0 < full.survivors_tokens_per_s < 0.75 * full.tokens_per_s
-    assert f"at {full.context_tokens:,} tokens pauses an answer for {full.pause_s:.0f} s." in text
-    assert f"it has {full.survivors_tokens_per_s:.1f} instead of" in text
+    pause = f"pauses an answer for {full.pause_s:.0f} s."
+    assert f"at {full.context_tokens:,} tokens of context {pause}" in text
+    assert f"the speed is {full.survivors_tokens_per_s:.1f} instead of" in text
     assert "GB on each disk" in text
 
 
@@ -42,7 +43,7 @@ def test_it_advises_room_on_the_disks_instead_of_a_shorter_context() -> None:
 
 def test_it_says_when_the_survivors_cannot_hold_the_conversation() -> None:
     plan, text = summary(QWEN, 4, keys="offload = false")
-    assert f"the others cannot hold {plan.request_tokens:,} tokens, but " in text
+    assert f"the others cannot hold {plan.request_tokens:,} tokens, only " in text
     assert "cannot hold the model" in summary(QWEN, 3, keys="offload = false")[1]
 
 

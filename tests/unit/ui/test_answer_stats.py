@@ -21,7 +21,7 @@ def test_an_exact_answer_claims_no_saving() -> None:
     assert stats() == [
         "9 tokens, answered by 1 device (a)",
         "prompt:    500 tokens (100 cached) in 2.00 s, 200 tok/s",
-        "traffic:   70.0 MB to and from a, without loss",
+        "traffic:   70.0 MB to and from a, lossless",
     ]
     assert stats(detailed=False) == stats()[:1]
     assert stats(wire={"rows_bytes": 0}) == stats()[:2]
@@ -33,7 +33,7 @@ def test_pruning_saves_computing_and_rows_and_rounding_the_rest() -> None:
     pruning = {"reason": None, "tokens": 380, "pages": 0}
     assert stats(detailed=False, wire=wire, pruning=pruning)[2:] == [
         "computing: pruning 380 tokens saved 30% of the prompt's expert work",
-        "rows:      16,000 token rows sent; 4,000 (20%) stayed at home",
+        "rows:      16,000 token rows sent; 4,000 (20%) were pruned and not sent",
         "traffic:   42.0 MB to and from a; rounding saved about 25%",
     ]
     assert stats(pruning={"reason": "too short"})[2] == "computing: not pruned (too short)"

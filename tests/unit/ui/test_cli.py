@@ -197,7 +197,7 @@ def test_shares_of_many_layers_are_said_in_short_and_how_long_a_lost_one_is_read
     assert takeover(typed(status)) == ""
     status["node"]["members"][1]["takeover_s"] = 7.66
     assert (
-        takeover(typed(status)) == "if a device fails, loading its standby takes: raspberry-1 7.7 s"
+        takeover(typed(status)) == "time to load standby weights after a failure: raspberry-1 7.7 s"
     )
 
 
@@ -260,7 +260,7 @@ def test_only_those_are_named_who_are_asked() -> None:
     status["node"]["members"][2]["asked_per_min"] = None  # it is gone
     assert request_rates(typed(status)) == (
         "raspberry-1, long-term average per hour: 64 requests, 8,192 prompt tokens, "
-        "65,536 generated"
+        "65,536 answer tokens"
     )
 
 
@@ -340,13 +340,13 @@ def test_what_ails_a_device_is_shown_with_what_to_do() -> None:
     line = this_device(typed({"sensors": SENSORS, "engine": {"kernels": kernels}}))
     for part in ("31 % of the time", "84 °C", "clock 1,500 of 2,400 MHz", "under-voltage"):
         assert part in line
-    for part in ("battery 20 %, spared", "0.1 GB free, reads 88 MB/s", "dense kernels 3.2 GB/s"):
+    for part in ("battery 20 %, low", "0.1 GB free, reads 88 MB/s", "dense kernels 3.2 GB/s"):
         assert part in line
     assert "RTX 4060: not used" in line
     advice = {check.name: check.advice for check in machine(typed(SENSORS, SensorsStatus))}
     assert "stop other programs" in advice["memory"]
     assert "power supply" in advice["heat"]
-    assert "Plug it in" in advice["battery"]
+    assert "Plug this device in" in advice["battery"]
     assert "nearly full" in advice["disk"]
     assert advice["gpu"] == ""
 
@@ -384,7 +384,7 @@ def test_links_show_what_was_measured_and_what_was_not() -> None:
         next(line for line in shown.splitlines() if name in line)
         for name in ("raspberry-1", "raspberry-2", "f" * 16)
     )
-    assert "0.80 ms  0.42 2.31 ms  -" in near
+    assert "0.80 ms 0.42 2.31 ms -" in " ".join(near.split())
     assert unknown.split()[-2:] == ["-", "-"]
     assert other.split()[-1] == "31"
 

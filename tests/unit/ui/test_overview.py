@@ -55,7 +55,7 @@ def test_four_busy_devices_of_which_one_is_away_fit_24_lines_of_80_columns() -> 
 def test_a_swarm_says_what_its_layout_is_tuned_for() -> None:
     status = swarm(*map(member, range(4)))
     status["node"]["routes"]["tuned_for"] = WORKLOAD
-    expected = "  layout tuned for 12 users, 11,223 new prompt tokens and answers of 1,478"
+    expected = "  layout tuned for 12 users, 11,223 new prompt tokens and 1,478 answer tokens"
     assert expected in lines_of(status)
 
 
