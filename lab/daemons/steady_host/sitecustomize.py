@@ -10,7 +10,6 @@ import os
 import sys
 from importlib.machinery import PathFinder
 from pathlib import Path
-from types import SimpleNamespace
 
 HERE = Path(__file__).parent
 DISK_MB_PER_S, LINK_BYTES_PER_S = 500, 1e9
@@ -36,7 +35,7 @@ def calibration(module) -> None:
 def sensors(module) -> None:
     heat = module.HeatSensor(Path("/dev/null"))  # it finds no sensors there
     patch(module, HeatSensor=lambda _root: heat, read_battery=lambda _root: None)
-    patch(module, psutil=SimpleNamespace(cpu_percent=lambda: 0.0))
+    patch(module.psutil, cpu_percent=lambda: 0.0)
     patch(module.Sensors, _pace=lambda *_: module.FULL_PACE)
 
 
