@@ -107,10 +107,10 @@ def test_pressure_takes_half_of_the_budget_in_steps_and_calm_gives_it_back() -> 
 
 def test_a_reading_is_advertised_beyond_its_noise_and_when_it_ends(advertised: Advertiser) -> None:
     seen = []
-    for percent in (None, 0, 5, 6, 2, 0, 1, 9, None):
+    for percent in (None, 0, 5, 6, 2, 0, 1, 9, None, 3, 0):
         advertised.sample(Resources(1000, 1000, 0, 4000, readings=pressure(percent)), 0.0)
         seen.append(advertised.record.readings.memory_pressure_percent)
-    assert seen == [None, 0, 0, 6, 6, 0, 0, 9, None]
+    assert seen == [None, 0, 0, 6, 6, 0, 0, 9, None, 3, 0]
 
 
 def test_a_shrunken_budget_is_told(advertised) -> None:
