@@ -10,7 +10,7 @@ All figures are in the devices' virtual time. The coordinator is asked. Modes:
 The profile `rooms` has two halves that are each a `lan`, with `wifi` between them.
 
 `--model qwen3-48-layers` is the shape of Qwen3-30B-A3B with random Q4_0 weights. Its layers repeat
-the weights of six, which are in memory once and far larger than a CPU's cache. With fewer layers,
+the weights of four, which an engine loads once and which far exceed a CPU's cache. With fewer layers,
 the vocabulary shrinks too, so that the head keeps its share of a token. `qwen3-4b-36-layers` is the
 dense Qwen3-4B in the same way, with the types of its Q4_K_M file.
 
@@ -58,7 +58,8 @@ from lab.network.__main__ import speeds_of
 
 MODES = ("auto", "tensor", "pipeline")
 SHAPE = re.compile(r"qwen3-(\d+)-layers")
-DISTINCT_LAYERS = 6
+DISTINCT_LAYERS = 4
+"""Each engine loads its own copy, and twelve must fit in 24 GB."""
 DENSE_SHAPE = re.compile(r"qwen3-4b-(\d+)-layers")
 DISTINCT_DENSE_LAYERS = 4
 """Half of these have wider types, as in the whole file."""

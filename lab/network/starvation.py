@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
+import psutil
+
 from lab.network.lab import Lab
 
 LATE_SHARE_MAX = 0.02
@@ -18,6 +20,8 @@ LATE_SHARE_MAX = 0.02
 SWITCH_WAIT_SHARE_MAX = 0.3
 """So is one whose switch waits for a core for more than this share. The devices of a group of four
 keep it waiting for 7 to 13 % on an idle host."""
+MEMORY_BYTES_MIN = 500_000_000
+"""So is one that ends with less memory available on the host."""
 ATTEMPTS = 3
 
 Result = TypeVar("Result")
@@ -33,6 +37,12 @@ def refusing_starved_runs(lab: Lab) -> Iterator[None]:
     began_s, late_before_s = lab.clock.now(), lab.clock.late_s()
     began_real_s, waited_before_s = time.monotonic(), lab.switch_waited_s()
     yield
+    if (available_bytes := psutil.virtual_memory().available) < MEMORY_BYTES_MIN:
+        raise Starved(
+            f"The host has only {available_bytes / 1e6:.0f} MB of memory left, so the devices "
+            "may have read weights from disk, and that run is not reported. Stop other programs, "
+            "or use fewer devices."
+        )
     wait_share = (lab.switch_waited_s() - waited_before_s) / (time.monotonic() - began_real_s)
     took_s, late_s = lab.clock.now() - began_s, lab.clock.late_s() - late_before_s
     if late_s > LATE_SHARE_MAX * took_s or wait_share > SWITCH_WAIT_SHARE_MAX:

@@ -62,3 +62,9 @@ def test_a_run_is_starved_if_only_its_switch_waits_for_a_core(lab, monkeypatch) 
     monkeypatch.setattr(lab, "switch_waited_s", time.monotonic)
     with pytest.raises(Starved, match="the switch waited"):
         unstarved(lab, lambda: lab.clock.sleep(0.01))
+
+
+def test_a_run_is_starved_if_the_host_has_no_memory_left(lab, monkeypatch) -> None:
+    monkeypatch.setattr("lab.network.starvation.MEMORY_BYTES_MIN", 1 << 60)
+    with pytest.raises(Starved, match="MB of memory left"):
+        unstarved(lab, lambda: lab.clock.sleep(0.01))
