@@ -33,7 +33,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run_add(arguments: argparse.Namespace) -> None:
     rights = {"manage_models": arguments.manage_models, "owner": arguments.owner}
     print(post_json(socket_of(arguments), "/keys", {"add": arguments.name} | rights)["key"])
-    print("Give it to the program as its API key. It is not shown again.", file=sys.stderr)
+    print("Give this API key to the client. It is not shown again.", file=sys.stderr)
 
 
 def run_remove(arguments: argparse.Namespace) -> None:

@@ -250,7 +250,7 @@ def _copy(args: argparse.Namespace) -> None:
             get_json(socket_of(args), "/v1/models", STATUS_S)
     shown, given = alias.label or alias.name, alias.defaults.given()
     if alias.name != alias.target:
-        print(f"{shown} is now a second name for {', else '.join(alias.targets)}")
+        print(f"{shown} is now a second name for {', with the fallback '.join(alias.targets)}")
     if changes or given:
         print(f"defaults of {shown}: {', '.join(given) or 'none'}")
 

@@ -61,7 +61,10 @@ def verdict_lines(status: DaemonStatus) -> Iterator[str]:
 
 
 def drafts_text(acceptance: float, gain: float) -> str:
-    return f"drafts were right {100 * acceptance:.0f} % of the time, for {gain:.2f} times the speed"
+    return (
+        f"drafts were right {100 * acceptance:.0f} % of the time, and decode was {gain:.2f} times "
+        "as fast as without them"
+    )
 
 
 def _models(status: DaemonStatus) -> Iterator[str]:

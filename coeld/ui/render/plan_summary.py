@@ -87,7 +87,7 @@ def _failure(plan: Forecast) -> list[str]:
     unknown = ", plus the time to read disks of unknown speed" if full.weights_s is None else ""
     return [
         f"A device's failure at {tokens:,} tokens of context pauses an answer for "
-        f"{rough_duration(full.pause_s)}{unknown}. Until the device is back, the speed is "
+        f"{rough_duration(full.pause_s)}{unknown}. Decode at that context is then "
         f"{_rounded(full.survivors_tokens_per_s)} instead of {_rounded(full.tokens_per_s)} tok/s.",
         *_spilling(plan, tokens),
         *_requantizing(plan),

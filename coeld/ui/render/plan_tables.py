@@ -282,11 +282,12 @@ def _devices(plan: Forecast) -> Table:
         what = f"parts of {len({layer for layer, *_ in runs})} layers"
         if {count for *_, count in runs} == {plan.demand.experts}:
             what = "layers " + layers_owned(runs, plan.demand.experts)
+        is_replica = machine.name in plan.replica_names
         table.add_row(
             machine.name,
             f"{machine.budget_bytes / 1e9:.1f} GB",
             f"{_lots_bytes(plan, index) / 1e9:.1f} GB",
-            what if runs else "nothing",
+            what if runs else "all, as a replica" if is_replica else "nothing",
             f"{machine.kernel_mb_per_s / 1000:.1f} GB/s{'' if machine.measured else ' *'}",
             machine.link_kind,
         )
