@@ -10,9 +10,9 @@ All figures are in the devices' virtual time. The coordinator is asked. Modes:
 The profile `rooms` has two halves that are each a `lan`, with `wifi` between them.
 
 `--model qwen3-48-layers` is the shape of Qwen3-30B-A3B with random Q4_0 weights. Its layers repeat
-the weights of four, which an engine loads once and which far exceed a CPU's cache. With fewer layers,
-the vocabulary shrinks too, so that the head keeps its share of a token. `qwen3-4b-36-layers` is the
-dense Qwen3-4B in the same way, with the types of its Q4_K_M file.
+the weights of four, which each engine loads once and which far exceed a CPU's cache. With fewer
+layers, the vocabulary shrinks too, so that the head keeps its share of a token.
+`qwen3-4b-36-layers` is the dense Qwen3-4B in the same way, with the types of its Q4_K_M file.
 
 The prompt is English prose. End-of-sequence tokens are suppressed, so all answers are equally long.
 Before each answer, one device like the first gives the same answer alone: ratios are medians of

@@ -35,7 +35,7 @@ def test_it_gives_the_pause_at_the_full_context_and_the_speed_afterwards(model) 
 def test_it_advises_room_on_the_disks_instead_of_a_shorter_context() -> None:
     plan, text = summary(QWEN, 4, keys="disk_free_gb = 2.7")
     assert plan.protected_tokens < plan.request_tokens
-    assert " h. Until" in text or " min. Until" in text
+    assert " h. Decode" in text or " min. Decode" in text
     assert f"room for only {plan.protected_tokens:,} tokens" in text
     assert "GB on raspberry-pi-5-1" in text
     assert "context_tokens" not in text
