@@ -84,8 +84,8 @@ def prepare(arguments: argparse.Namespace) -> list[Device]:
         device = Device(number, folder / f"device-{number}", model, key=key)
         device.backend = arguments.backend
         device.configure(ports[number - 1], ports[0], budget_mb, threads)
+        device.set(swarm={"spans": False})
         if arguments.offline:
-            device.set(swarm={"spans": False})
             store_schedules(device.state / "pruning", manifest.hash, (demo_model.SCHEDULE,))
         devices.append(device)
     return devices
@@ -131,7 +131,11 @@ def play(devices: list[Device], arguments: argparse.Namespace) -> None:
     first, second = devices[:2]
     stage("1. Perception: the devices measure themselves, and gossip")
     budgets = ", ".join(f"{each.settings['memory']['budget_mb']:,}" for each in devices)
-    say(f"The devices share this machine's processor, and may use {budgets} MB for weights.")
+    say(
+        f"The devices share this machine's processor, and may use {budgets} MB for weights. "
+        "Pipelines are turned off (swarm.spans = false), so that the devices divide each layer's "
+        "experts and exchange token batches."
+    )
     started = time.monotonic()
     for device in devices:
         device.start()
@@ -151,7 +155,7 @@ def play(devices: list[Device], arguments: argparse.Namespace) -> None:
     exact = ask(first, arguments.prompt)
     pruned = ask(first, arguments.prompt, KL_BUDGET)
     wire = pruned.usage["x_coeld"]["wire"]
-    sent_all_rows = 0 < wire["exact_token_rows"] == wire["token_rows"]  # only a group counts any
+    sent_all_rows = wire["token_rows"] == wire["exact_token_rows"]
     if not arguments.prompt and (sent_all_rows or not wire["pruned_pairs"]):
         raise Failed("the prompt was not pruned")
 

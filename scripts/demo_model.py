@@ -18,9 +18,7 @@ ABOUT = (
     f"The model is made here: a Mixture of Experts with {small_moe.LAYERS} layers of "
     f"{small_moe.EXPERTS} experts, and random int8 weights. Its text is meaningless letters, and "
     "shows only whether two answers are equal. Its pruning schedule is set by hand, where a "
-    "trained model's is measured. Pipelines are turned off (swarm.spans = false), so that the "
-    "devices exchange token batches as they do for Granite. The daemons, MQTT, the auction and the "
-    "kill are real."
+    "trained model's is measured. The daemons, MQTT, the auction and the kill are real."
 )
 _LEAVING_PERCENTS = (0,) * (small_moe.LAYERS - 5) + (50,) * 4
 SCHEDULE = Schedule(

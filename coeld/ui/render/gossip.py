@@ -144,7 +144,7 @@ class GossipView:
             yield "all like gigabit Ethernet" if record.probed else "none measured"
         peers: dict[str, list[str]] = {}
         for link in record.links:
-            speeds = f"round trip {rounded_rtt(link.rtt_us)}, {_speed(link.mb_per_s)}"
+            speeds = f"RTT {rounded_rtt(link.rtt_us)}, {_speed(link.mb_per_s)}"
             peers.setdefault(speeds, []).append(self._name(link.node))
         yield from (f"{speeds} to {', '.join(sorted(names))}" for speeds, names in peers.items())
 
