@@ -111,7 +111,8 @@ class PlainEndpoint(Endpoint):
                 "this device works alone. To form a swarm, run `coeld invite` on the first device, "
                 "then `coeld join CODE` on each other"
             )
-            log.info("%s", self.advice)
+            if not (config.swarm.token or config.swarm.token_file):  # else it is about to join
+                log.info("%s", self.advice)
 
     async def run(self, weights: BlobServer, bus: ControlBus, engine: EngineClient) -> None:
         weights.app.add_route("/burst", discard_burst, ["PUT"])

@@ -86,9 +86,10 @@ def _failure(plan: Forecast) -> list[str]:
         return [f"After a failure, the others cannot hold {what}. One more device would help."]
     unknown = ", plus the time to read disks of unknown speed" if full.weights_s is None else ""
     return [
-        f"A device's failure at {tokens:,} tokens of context pauses an answer for "
-        f"{rough_duration(full.pause_s)}{unknown}. Decode at that context is then "
-        f"{_rounded(full.survivors_tokens_per_s)} instead of {_rounded(full.tokens_per_s)} tok/s.",
+        f"If a device other than {plan.machines[plan.asker].name} fails at {tokens:,} tokens of "
+        f"context, an answer pauses for {rough_duration(full.pause_s)}{unknown}. Decode at that "
+        f"context is then {_rounded(full.survivors_tokens_per_s)} instead of "
+        f"{_rounded(full.tokens_per_s)} tok/s.",
         *_spilling(plan, tokens),
         *_requantizing(plan),
     ]

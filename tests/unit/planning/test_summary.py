@@ -26,8 +26,8 @@ def test_it_gives_the_pause_at_the_full_context_and_the_speed_afterwards(model) 
     assert full.context_tokens == plan.request_tokens > 100_000
     assert plan.losses[0].pause_s < full.pause_s <= 60
     assert 0 < full.survivors_tokens_per_s < 0.75 * full.tokens_per_s
-    pause = f"pauses an answer for {full.pause_s:.0f} s."
-    assert f"at {full.context_tokens:,} tokens of context {pause}" in text
+    pause = f"an answer pauses for {full.pause_s:.0f} s."
+    assert f"at {full.context_tokens:,} tokens of context, {pause}" in text
     assert f"at that context is then {full.survivors_tokens_per_s:.1f} instead of" in text
     assert "GB on each disk" in text
 
