@@ -250,10 +250,11 @@ def prefixes() -> None:
         )
 
 
-def speculation() -> None:
+def speculation(counts: Sequence[int]) -> None:
     """A swarm with drafts and one without run side by side, and are asked by turns."""
     tasks = {"edit": lambda d: chat(d, EDIT, 160), "essay": lambda d: essay(d, "bees", 128)}
-    for count, profile in (3, "wifi"), (1, ""):
+    for count in counts:
+        profile = "wifi" if count > 1 else ""
         with (
             swarm(count, profile, engine={"speculation": "off"}) as (plain, *_),
             swarm(count, profile, engine={"speculation": "ngram"}) as (drafting, *_),
@@ -324,8 +325,9 @@ def memory() -> None:
 
 
 def main() -> None:
-    scenes = {f.__name__: f for f in (streams, latency, prefixes, speculation, failover, memory)}
-    scenes["sharing"] = lambda: sharing(options.long_tokens, options.devices)
+    scenes = {f.__name__: f for f in (streams, latency, prefixes, failover, memory)}
+    scenes["speculation"] = lambda: speculation(options.devices or [3, 1])
+    scenes["sharing"] = lambda: sharing(options.long_tokens, options.devices or [1, 2])
     parser = argparse.ArgumentParser(
         prog="benchmarks/run serving",
         description=__doc__,
@@ -333,7 +335,7 @@ def main() -> None:
     )
     parser.add_argument("--only", nargs="+", choices=scenes, default=[*scenes])
     parser.add_argument("--long-tokens", type=int, default=16_000, help="for sharing")
-    parser.add_argument("--devices", type=int, nargs="+", default=[1, 2], help="for sharing")
+    parser.add_argument("--devices", type=int, nargs="+", help="for sharing and speculation")
     options = parser.parse_args()
     driver.install(GRANITE)
     print("| what | figure |\n|---|---|", flush=True)
