@@ -54,8 +54,8 @@ VICTIM = -2
 def budgets_mb(manifest: Manifest, count: int, backend: str) -> list[int]:
     """Return ascending budgets. Those of three devices hold 20, 30 and 65 % of the layers.
 
-    Without the victim, half of its part is missing. Its return therefore pays even on a machine
-    that has no spare core for it."""
+    Without the victim, half of its part is missing. The swarm therefore needs it again, even on a
+    machine that has no spare core for it."""
     steps = range(2, count + 1)
     parts = [step / sum(steps) / 2 for step in steps]
     parts.append((1 + parts[-1]) / 2)
