@@ -145,8 +145,8 @@ def _reason(swarm: Swarm, winner: Layout, node: NodeId) -> str:
     shares = swarm.shares(winner)
     holders = (each for each in winner.participants if each.device in winner.holders)
     times = {each.device: shares[each.device].bit_count() / each.work for each in holders}
-    full = (n for n in times if n in swarm.records and _is_full(swarm, winner, n))
-    is_overloaded = any(times[node] > UNEVEN_FACTOR * times[other] for other in full)
+    idler = [n for n in times if n in swarm.records and times[node] > UNEVEN_FACTOR * times[n]]
+    is_overloaded = idler and all(_is_full(swarm, winner, other) for other in idler)
     return "what others cannot hold" if is_overloaded else "by its speed"
 
 

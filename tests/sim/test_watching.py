@@ -11,7 +11,7 @@ import pytest
 
 from coeld.agent.bus import feed as feed_module
 from coeld.agent.bus.feed import GossipFeed
-from coeld.swarm.auction_status import describe_auction, owners
+from coeld.swarm.auction_status import _reason, describe_auction, owners
 from coeld.swarm.deployment.triggers import GRACE_S
 from coeld.swarm.events import Publish
 from coeld.ui.render.auction import auction_text
@@ -117,6 +117,17 @@ def test_a_slow_device_is_said_to_get_what_a_fast_one_cannot_hold() -> None:
     world = started(0, granite(), [spec(granite(), 0.6, offloads=False), slow])
     reasons = [offer.reason for offer in auction(world, world.device(0)).offers]
     assert sorted(reasons) == ["all that fits its memory", "what others cannot hold"]
+
+
+def test_memory_is_not_named_as_the_cause_while_a_faster_device_has_room() -> None:
+    world = started(0, granite(), [spec(granite(), share) for share in (0.7, 0.7, 0.2)])
+    slow, fast, full = (world.device(number).id for number in range(3))
+    slot = world.device(0).node.slots[0]
+    layout = slot.placement.switchover.layout
+    slowed = (p._replace(work=p.work // 2) if p.device == slow else p for p in layout.participants)
+    layout = updated(layout, participants=(*slowed,))
+    reasons = [_reason(slot.swarm, layout, node) for node in (slow, fast, full)]
+    assert reasons == ["by its speed", "what others cannot hold", "all that fits its memory"]
 
 
 def test_a_model_that_one_device_holds_or_none_is_explained() -> None:
