@@ -85,11 +85,13 @@ def _failure(plan: Forecast) -> list[str]:
         what = f"{tokens:,} tokens, only {held:,}" if held else "the model"
         return [f"After a failure, the others cannot hold {what}. One more device would help."]
     unknown = ", plus the time to read disks of unknown speed" if full.weights_s is None else ""
+    is_faster = full.survivors_tokens_per_s > full.tokens_per_s
+    why = " The usual layout is slower, because it avoids the disk or favours prefill." * is_faster
     return [
         f"If a device other than {plan.machines[plan.asker].name} fails at {tokens:,} tokens of "
         f"context, an answer pauses for {rough_duration(full.pause_s)}{unknown}. Decode at that "
         f"context is then {_rounded(full.survivors_tokens_per_s)} instead of "
-        f"{_rounded(full.tokens_per_s)} tok/s.",
+        f"{_rounded(full.tokens_per_s)} tok/s.{why}",
         *_spilling(plan, tokens),
         *_requantizing(plan),
     ]

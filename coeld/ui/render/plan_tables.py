@@ -160,10 +160,12 @@ def show(
 def _structure(demand: ModelDemand) -> str:
     if demand.used == demand.experts:
         return f"The model has {demand.layers} dense layers."
-    cut = f", each in {demand.slices} slices" if demand.slices > 1 else ""
-    cut = f", each in {demand.stripes} stripes" if demand.stripes > 1 else cut
-    used = demand.used // demand.slices
-    return f"The model has {demand.layers} layers of {demand.routed} experts, {used} used{cut}."
+    slices = demand.stripes if demand.stripes > 1 else demand.slices
+    cut = f" Devices can divide an expert into {slices} slices." * (slices > 1)
+    return (
+        f"The model has {demand.layers} layers of {demand.routed} experts, of which a token uses "
+        f"{demand.used // demand.slices}.{cut}"
+    )
 
 
 def _show_memory(console: Console, plan: Forecast) -> None:
@@ -283,10 +285,11 @@ def _devices(plan: Forecast) -> Table:
         if {count for *_, count in runs} == {plan.demand.experts}:
             what = "layers " + layers_owned(runs, plan.demand.experts)
         is_replica = machine.name in plan.replica_names
+        size = _weights_bytes(plan) if is_replica else _lots_bytes(plan, index)
         table.add_row(
             machine.name,
             f"{machine.budget_bytes / 1e9:.1f} GB",
-            f"{_lots_bytes(plan, index) / 1e9:.1f} GB",
+            f"{size / 1e9:.1f} GB",
             what if runs else "all, as a replica" if is_replica else "nothing",
             f"{machine.kernel_mb_per_s / 1000:.1f} GB/s{'' if machine.measured else ' *'}",
             machine.link_kind,

@@ -52,3 +52,11 @@ def test_it_says_when_the_wanted_context_exceeds_the_models() -> None:
     text = summary("smollm2-135m-instruct", 2, 8192)[1]
     assert "limit" not in text
     assert "failure" not in text
+
+
+def test_it_says_why_a_failure_can_speed_up_decode() -> None:
+    laptop = '[[device]]\nprofile = "old-laptop"\nmemory_gb = 16\nlink = "wifi"'
+    plan, text = summary(QWEN, 1, keys=laptop)
+    assert plan.losses[-1].survivors_tokens_per_s > plan.losses[-1].tokens_per_s
+    assert "The usual layout is slower" in text
+    assert "The usual layout is slower" not in summary(QWEN, 4)[1]
