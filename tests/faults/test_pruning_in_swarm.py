@@ -57,4 +57,4 @@ def test_one_device_measures_and_the_other_still_prunes_after_a_restart(tmp_path
         assert usage(second, PROMPT * 11, kl_budget=0.2)["pruning"]["pages"] == 0
         second.wait(lambda status: status["node"]["pruning"]["schedules"][-1]["page_percent"])
         coeld(*asked[:2], "some more words " * 150, *asked[3:], "--socket", second.socket)
-        assert re.search(r"\d+%\s+of\s+their\s+reads\s+of\s+KV", capsys.readouterr().err)
+        assert re.search(r"\d+%\s+of\s+the\s+reads\s+of\s+KV", capsys.readouterr().err)

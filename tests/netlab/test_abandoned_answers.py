@@ -7,6 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from coeld.agent.api.coordinating import _FramesResponse
+from coeld.agent.forwarding.frame_writer import TOKENS_INTERVAL_S
 from coeld.agent.forwarding.protocol import encode_frame
 from coeld.wire.requests import TokensSent
 from lab.network import PROFILES, Lab, missing
@@ -40,7 +41,8 @@ async def answer_endlessly(sock: socket.socket) -> None:
     async def send_message(message) -> None:
         await asyncio.get_running_loop().sock_sendall(sock, message.get("body", b""))
 
-    await _FramesResponse(answer, SILENCE_S)({"state": {"socket": sock}}, None, send_message)
+    response = _FramesResponse(answer, SILENCE_S, TOKENS_INTERVAL_S)
+    await response({"state": {"socket": sock}}, None, send_message)
 
 
 def test_only_the_answer_for_the_entry_that_is_cut_off_ends() -> None:
