@@ -85,13 +85,15 @@ def _failure(plan: Forecast) -> list[str]:
         what = f"{tokens:,} tokens, only {held:,}" if held else "the model"
         return [f"After a failure, the others cannot hold {what}. One more device would help."]
     unknown = ", plus the time to read disks of unknown speed" if full.weights_s is None else ""
-    is_faster = full.survivors_tokens_per_s > full.tokens_per_s
-    why = " The usual layout is slower, because it avoids the disk or favours prefill." * is_faster
+    others = [machine.name for machine in plan.machines]
+    asker = others.pop(plan.asker)
+    lost = others[0] if len(others) == 1 else f"a device other than {asker}"
+    after = f"{_rounded(full.survivors_tokens_per_s)} instead of {_rounded(full.tokens_per_s)}"
+    is_slower = full.survivors_tokens_per_s < full.tokens_per_s
+    speed = f"Decode at that context is then {after} tok/s" if is_slower else "Decode is no slower"
     return [
-        f"If a device other than {plan.machines[plan.asker].name} fails at {tokens:,} tokens of "
-        f"context, an answer pauses for {rough_duration(full.pause_s)}{unknown}. Decode at that "
-        f"context is then {_rounded(full.survivors_tokens_per_s)} instead of "
-        f"{_rounded(full.tokens_per_s)} tok/s.{why}",
+        f"If {lost} fails at {tokens:,} tokens of context, an answer pauses for "
+        f"{rough_duration(full.pause_s)}{unknown}. {speed}.",
         *_spilling(plan, tokens),
         *_requantizing(plan),
     ]

@@ -321,8 +321,8 @@ def show_known() -> None:
     for name, profile in profiles().items():
         speed = f"{profile.kernel_mb_per_s / 1000:.1f} GB/s"
         source = profile.source if profile.measured else f"estimated: {profile.source}"
-        rows = f"{profile.row_mb_per_s / 1000:.1f}"
+        rows = f"{profile.row_mb_per_s / 1000:.0f} GMAC/s"
         table.add_row(name, speed, rows, f"{profile.title}\n{source}")
     console.print(table)
     console.print("decode: the speed at which the device reads weights.")
-    console.print("prefill: GB of 8-bit weights that it processes per second, times the tokens.")
+    console.print("prefill: its arithmetic speed, in billions of multiply-adds per second.")

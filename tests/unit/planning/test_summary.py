@@ -54,9 +54,9 @@ def test_it_says_when_the_wanted_context_exceeds_the_models() -> None:
     assert "failure" not in text
 
 
-def test_it_says_why_a_failure_can_speed_up_decode() -> None:
+def test_it_names_the_only_other_device_and_claims_no_gain_from_losing_it() -> None:
     laptop = '[[device]]\nprofile = "old-laptop"\nmemory_gb = 16\nlink = "wifi"'
     plan, text = summary(QWEN, 1, keys=laptop)
     assert plan.losses[-1].survivors_tokens_per_s > plan.losses[-1].tokens_per_s
-    assert "The usual layout is slower" in text
-    assert "The usual layout is slower" not in summary(QWEN, 4)[1]
+    assert "If raspberry-pi-5 fails at" in text
+    assert "Decode is no slower." in text
