@@ -15,10 +15,11 @@ from tests.harness.groups import running, tiny_store
 pytestmark = pytest.mark.swarm
 DEAD_END_GRAMMAR = {"grammar": 'root ::= "a" x\nx ::= x "b"'}
 RULES = "".join(f'a{n}: a{n + 1} "x"\n' for n in range(20_000))
+DEEP_GRAMMAR = {"grammar": f'start: a0\n{RULES}a20000: "a"'}
+"""It would overflow llguidance's stack, and is refused before that."""
 FATAL = {
     "sampler": {"seed": CRASH_SEED, "ignore_eos": True},
     "kernels": {"prompt": CRASH_TOKENS},
-    "llguidance": {"grammar": f'start: a0\n{RULES}a20000: "a"'},  # it overflows its stack
 }
 
 
@@ -65,7 +66,7 @@ def kill_engine(device) -> None:
     [
         (2, "sampler"),
         pytest.param(2, "kernels", marks=pytest.mark.slow),
-        pytest.param(1, "llguidance", marks=pytest.mark.slow),
+        pytest.param(1, "sampler", marks=pytest.mark.slow),
     ],
 )
 def test_a_request_that_crashes_engines_is_refused_and_blames_nobody(tmp_path, count, where):
@@ -76,6 +77,7 @@ def test_a_request_that_crashes_engines_is_refused_and_blames_nobody(tmp_path, c
             device.fault("slow")
         neighbour = Chat(devices[0], "A story", 100).until(3)
         assert error_of(devices[-1], **DEAD_END_GRAMMAR) == (400, "grammar_dead_end")
+        assert error_of(devices[-1], **DEEP_GRAMMAR)[0] == 400
         assert not restarts(devices)
         for _ in range(3):
             assert error_of(devices[-1], **FATAL[where]) == (400, "fatal_request")
