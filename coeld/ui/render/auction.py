@@ -55,7 +55,7 @@ def _opening(status: AuctionStatus) -> Iterator[str]:
 
 def _offers(status: AuctionStatus, name: Namer) -> Iterator[str]:
     shown = sum(1 for offer in status.offers if offer.share or offer.replica) + IDLE_SHOWN
-    rows = [("offer now", "memory", "decode", "prefill", "RTT", "gets")]
+    rows = [("offer", "memory", "decode", "prefill", "RTT", "gets")]
     rows += [
         (
             name(offer.node),
