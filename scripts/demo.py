@@ -196,7 +196,7 @@ def bring_back(devices: list[Device], prompt: str) -> None:
     """Restart the victim with another back end. Raises Failed unless it then computes experts."""
     victim, asked = devices[VICTIM], devices[-1]
     victim.set(engine={"backend": "onnxruntime"})
-    say(f'{victim.name} starts with engine.backend = "onnxruntime", and measures itself again.')
+    say(f'{victim.name} starts again, with engine.backend = "onnxruntime".')
     victim.start()
     wait_for_round(devices, lambda shares: shares.get(victim.name, 0) > 0)
     coeld(asked, "auction")

@@ -133,7 +133,7 @@ def fallback_status(residency: Residency, fallbacks_used: Counter[str]) -> list[
         answering, why_not = residency.target(alias), residency.fallbacks.why_unusable
         passed = targets if why_not(answering) else targets[: targets.index(answering)]
         reasons = [why_not(name) or f"{name} is loading" for name in passed]
-        reason = "; ".join(reasons) or "the running devices can serve it"
+        reason = "; ".join(reasons) or "the running devices hold it"
         rows.append(FallbackStatus(alias, [*targets], answering, reason, fallbacks_used[alias]))
     return rows
 
