@@ -86,7 +86,7 @@ def read_settings(path: Path) -> str:
 
 
 def version_order(version: str | None) -> list[int]:
-    """Versions look like 0.5.0.post20260131120000+g1a2b3c4d, with the time of their commit."""
+    """Versions look like 0.6.0.post20260131120000+g1a2b3c4d, with the time of their commit."""
     return [*map(int, re.findall(r"\d+", (version or "").partition("+")[0]))]
 
 
