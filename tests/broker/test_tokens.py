@@ -97,7 +97,7 @@ def test_a_running_device_makes_lists_and_revokes_tokens(tmp_path, coeld, monkey
         made = json.loads(coeld(first, "invite", "--token", "--json"))
         (tmp_path / "token").write_text(made["token"])
         assert made["token"] not in coeld(second, "join", made["token"], status=1)
-        monkeypatch.setattr("sys.stdin", io.StringIO(made["token"]))
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(made["token"].encode())))
         coeld(second, "join", "--token-file", "-")
         second.wait(lambda status: {m["name"] for m in status["node"]["members"]} == {"a", "b"})
         assert f"{made['id']}  valid" in coeld(second, "invite", "--list")
