@@ -91,7 +91,8 @@ def test_text_continues_after_a_shutdown_and_the_page_returns(pair: Pair, page: 
     before, _, received = last_message(page)["content"].partition("you said: ")
     assert before == received != ""
     pair.attic.start()
-    wait_for(page, "document.getElementById('devices').textContent.includes('atticthis device')")
+    titles = "[...document.querySelectorAll('#devices .title')]"
+    wait_for(page, f"{titles}.some((title) => /^attic.*this device/.test(title.textContent))")
     assert not page.evaluate(WARNS_OF_RELOAD)
 
 
