@@ -213,7 +213,7 @@ def test_a_store_on_another_disk_is_mounted_first_and_filled_from_another_device
         blob.unlink()
     machine.boot()
     start_peer(machine)
-    until(lambda: "has tiny" in machine.run("coeld", "doctor"), poll_s=1)
+    until(lambda: "has loaded tiny" in machine.run("coeld", "doctor"), poll_s=1)
     assert ask(machine) == answer
     assert [*machine.root.glob("disk/*/blobs/*")]
     machine.run("systemctl", "stop", "peer")
