@@ -71,7 +71,9 @@ class _Prober:
 class PeerPaths:
     """Maintains the paths to one device. `close` ends its tasks."""
 
-    def __init__(self, node: NodeId, surroundings: Surroundings) -> None:
+    def __init__(
+        self, node: NodeId, surroundings: Surroundings, inbound_incarnation: int | None
+    ) -> None:
         self.node, self.name, self._shared = node, "", surroundings
         self._clock = asyncio.get_running_loop().time
         self.mentioned_at = self._clock()
@@ -82,6 +84,8 @@ class PeerPaths:
         """Grows whenever either device has changed its path to the other."""
         self.decided = False
         """A path is in use, or all have failed."""
+        self.inbound_incarnation = inbound_incarnation
+        """The device had this incarnation when it last connected to this one."""
         self._announced: tuple[Address, ...] = ()
         self._hints: tuple[Address, ...] = ()
         """These addresses come from mDNS, the configuration and name resolution."""
@@ -183,6 +187,7 @@ class PeerPaths:
             self._first_greeting_at, self._inbound_at = self._clock(), None
         if source and greeting.addresses:
             self._inbound_at, self._last_resort = self._clock(), (source, greeting.addresses[0][1])
+            self.inbound_incarnation = greeting.incarnation
         self.announce(greeting.addresses)
         if before != self._remote_version:
             self.retry()
@@ -227,9 +232,9 @@ class PeerPaths:
         if not self.reachable:
             lost_at = max(self.current.answered_at, self._doubted_at) if self.current else -math.inf
             return True if self._inbound_at and self._inbound_at > lost_at else None
-        if self._inbound_at is None and self._clock() < self._first_greeting_at + ONE_WAY_S:
-            return None
-        return self._inbound_at is not None
+        if self._remote_version and self._remote_version[0] == self.inbound_incarnation:
+            return True
+        return None if self._clock() < self._first_greeting_at + ONE_WAY_S else False
 
     def _start(self, candidate: PathCandidate) -> _Prober:
         prober = _Prober(Path(candidate))

@@ -143,6 +143,25 @@ def test_both_ends_of_a_path_that_works_one_way_name_the_firewall(make, monkeypa
     uvloop.run(main())
 
 
+def test_a_device_that_has_greeted_before_a_change_of_key_still_reaches_this_one(
+    make, monkeypatch
+) -> None:
+    """In a merge of swarms, `a` drops `b`. `b` keeps its path to `a`, and does not greet again."""
+    monkeypatch.setattr(peer, "ONE_WAY_S", 0.0)
+
+    async def main() -> None:
+        a, b = make("a", "127.0.0.1"), make("b", "127.0.0.1")
+        async with running(a, b):
+            b.finder.hint(a.node, a.addresses[0])
+            await until_async(lambda: b.path_to(a).get("reaches_us") and a.path_to(b))
+            a.finder.key_changed()
+            a.finder.hint(b.node, b.addresses[0])
+            await until_async(lambda: a.path_to(b).get("address"))
+            assert a.path_to(b)["reaches_us"]
+
+    uvloop.run(main())
+
+
 def test_a_device_behind_a_router_is_tried_where_its_connections_come_from(make) -> None:
     async def main() -> None:
         a, b = make("a", "127.0.0.1"), make("b", "127.0.0.1")
