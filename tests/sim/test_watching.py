@@ -12,6 +12,7 @@ import pytest
 from coeld.agent.bus import feed as feed_module
 from coeld.agent.bus.feed import GossipFeed
 from coeld.swarm.auction_status import _reason, describe_auction, owners
+from coeld.swarm.deployment.auction import Auction
 from coeld.swarm.deployment.triggers import GRACE_S
 from coeld.swarm.events import Publish
 from coeld.ui.render.auction import auction_text
@@ -98,6 +99,19 @@ def test_a_round_is_explained_with_its_cause_its_offers_and_its_owners() -> None
     found.names = dict.fromkeys(found.names, HOSTILE)
     found.model = found.round.event = HOSTILE
     assert r"\x1b[2J" in fitting(auction_text(found).split("\n"))
+
+
+def test_an_offer_that_arrives_after_the_winning_bid_outlasts_its_device() -> None:
+    world = started(0, granite(), [spec(granite(), 0.4)] * 3)
+    slot = world.device(0).node.slots[0]
+    swarm, state = slot.swarm, slot.placement
+    late = next(each for each in swarm.present[1:] if not each.model.bids)
+    without = replace(swarm, present=tuple(each for each in swarm.present if each is not late))
+    state.auction = Auction(opens_at=world.now + GRACE_S)
+    for view in without, swarm, without:
+        state.auction.step(view, world.now)
+    offers = describe_auction(state, without, world.now).offers
+    assert {offer.node for offer in offers if offer.share} == set(swarm.records)
 
 
 @pytest.mark.parametrize("delay_s", [0.5, 0.7])

@@ -82,7 +82,8 @@ class Round:
     bids: dict[NodeId | None, Layout] = field(default_factory=dict)
     """This has each bidder's best bid, and this device's own even if it was not sent."""
     offers: dict[NodeId, Offer] = field(default_factory=dict)
-    """The participants offered this when the best bid arrived."""
+    """The participants offered this when the best bid arrived. An offer that gossip delivers after
+    that bid is added when it arrives."""
 
     def note(self, bid: Layout) -> None:
         if bid.bidder not in self.bids or bid.bid_order > self.bids[bid.bidder].bid_order:
@@ -239,8 +240,11 @@ class Auction:
         if self.best is None or layout.bid_order > self.best.bid_order:
             self.best = layout
             self.missing_bytes = 0
-            nodes = (each.device for each in layout.participants)
-            self.round.offers = {n: swarm.records[n] for n in nodes if n in swarm.records}
+            self.round.offers = {}
+        if layout.bid_order == self.best.bid_order:
+            for each in layout.participants:
+                if each.device in swarm.records:
+                    self.round.offers.setdefault(each.device, swarm.records[each.device])
 
     def _update_triggers(self, swarm: Swarm, offers: Sequence[Offer], now: float) -> None:
         """Note since when each trigger has held, and when the first calls for a round."""
