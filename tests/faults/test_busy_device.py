@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from coeld.engine.model.work_speed import STALE_S
+from coeld.engine.model.work_speed import SAMPLE_NS, SAMPLES, STALE_S
 from coeld.ui.cli import main
 from lab.daemons.busy import pinned_pair
 from lab.daemons.group import Chat
@@ -23,6 +23,9 @@ pytestmark = [
 ]
 CUT_US = 50
 """With calls this cheap, the two form a group even where one core is nearly as fast alone."""
+LEARNING_S = 8 * SAMPLES * SAMPLE_NS / 1e9
+"""A device learns its usual speed within this much decode, of which it times only a part. A fast
+host needs several answers for that."""
 
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="each daemon needs an idle CPU")
@@ -78,6 +81,8 @@ def test_a_throttled_device_is_left_out_until_it_measures_its_speed(granite_stor
 
     with pinned_pair(tmp_path, CUT_US) as (quick, slow):
         turns = [turn()]
+        while sum(each.times_s[-1] - each.times_s[0] for each in turns) < LEARNING_S:
+            turns.append(turn())
         with throttled(slow.status()["engine"]["pid"]):
             turns.append(turn())
             quick.wait(lambda status: status["node"]["routes"]["left_out"])
@@ -85,5 +90,5 @@ def test_a_throttled_device_is_left_out_until_it_measures_its_speed(granite_stor
         quick.wait_s = 2 * STALE_S
         quick.wait(lambda status: not status["node"]["routes"]["left_out"])
         turns.append(turn())
-    assert [len(turns[at].details["devices"]) for at in (0, 2, 3)] == [2, 1, 2]
+    assert [len(turns[at].details["devices"]) for at in (0, -2, -1)] == [2, 1, 2]
     assert len({each.text for each in turns}) == 1
