@@ -111,12 +111,13 @@ def test_every_member_warns_while_a_conversation_is_beyond_its_copies(
         coordinator, entry = roles(devices)
         context = entry.status()["engine"]["context_tokens"]
         prompt = [5] * (context - (rest := 500))  # the prompt alone outgrows its copies
-        answer = driver.stream(entry.socket, prompt, rest, 300, model="tiny", ignore_eos=True)
+        options = {"model": "tiny", "ignore_eos": True, "logprobs": 1}  # its tokens have no text
+        answer = driver.stream(entry.socket, prompt, rest, 300, **options)
         warning = f"A conversation on {coordinator.name} has outgrown its KV cache copies"
         assert warning not in said(entry)
+        coordinator.fault("slow")
         with closing(answer):
-            next(answer)
-            coordinator.fault("slow")
+            assert next(answer)["choices"][0]["finish_reason"] is None
             until(lambda: warning in (text := said(entry)) and cause in text)
             assert "of the latest conversation's" in said(coordinator)
         until(lambda: warning not in said(entry))
