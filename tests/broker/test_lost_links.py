@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import gc
+import math
 import socket
 import struct
 import weakref
@@ -131,6 +132,28 @@ def test_a_link_moves_to_another_path_and_nobody_is_suspected() -> None:
                 listener.heard[:] = [e for e in listener.heard if isinstance(e, NeighbourLost)]
                 await linked(one, listener)
             assert [each.lost(two) for each in (one, three)] == [False, False]
+
+    asyncio.run(scenario())
+
+
+def test_a_new_link_is_closed_only_after_its_device_has_had_time_to_send(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The node may give up a dead device between its restart and its first heartbeat."""
+
+    async def scenario() -> None:
+        async with Station(1).on_air() as one, Station(2).on_air() as two:
+            two.bus.connect(one.node, "127.0.0.1", one.bus.port)
+            await linked(one, two)
+            monkeypatch.setattr("coeld.agent.bus.mqtt.LINGER_S", math.inf)
+            one.bus.disconnect(two.node)
+            before = one.messages(two)
+            await two.bus.publish(two.beat())
+            await until_async(lambda: one.messages(two) > before or two.lost(one))
+            assert not two.lost(one)
+            monkeypatch.setattr("coeld.agent.bus.mqtt.LINGER_S", 0)
+            one.bus.disconnect(two.node)
+            await two.until(lambda: two.lost(one))
 
     asyncio.run(scenario())
 

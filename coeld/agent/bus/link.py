@@ -69,6 +69,8 @@ class BrokerLink:
         """It is None if the link leads to another device's embedded broker."""
         self.node: str | None = None
         """The broker belongs to this device, once that is known."""
+        self.connected_at = 0.0
+        """It last came up at this time, by the event loop's clock."""
         self.received_at = 0.0
         """It came up or last delivered a message at this time, by the event loop's clock."""
         self.up = False
@@ -192,7 +194,7 @@ class BrokerLink:
             _raise_if_cancelled()
             self._client = client
             self.up = True
-            self.received_at = clock()
+            self.connected_at = self.received_at = clock()
             if self.external:
                 log.info("connected to the MQTT broker %s:%s", *self.address)
             self._on_change(self)

@@ -47,6 +47,7 @@ from coeld.settings.config import Config
 from coeld.settings.network import Broker, broker_at, split_address
 from coeld.swarm.events import BrokersReached, Event, KeyChanging, MessageReceived, NeighbourLost
 from coeld.swarm.perception.members import REKEY_S
+from coeld.swarm.perception.neighbours import LINGER_S
 from coeld.trust import SEALED
 from coeld.wire.foreign import foreign_sender
 from coeld.wire.messages import Message, encode
@@ -218,10 +219,15 @@ class ControlBus:
         return [NodeId(k.node) for k in self._links.values() if k.node and k.received_at < since]
 
     def disconnect(self, node: NodeId) -> None:
-        """Listen to this neighbour's broker no more."""
+        """Stop listening to this device's broker, unless the link has only just come up.
+
+        A restarted device counts as dead until its first message arrives, and would suspect this
+        one if the link closed. If it is still no neighbour after that, the node asks again.
+        """
         self._wanted.pop(node, None)
         for link in self._links_to(node):
-            self._tasks[link.address].cancel()
+            if self._clock() - link.connected_at >= LINGER_S:
+                self._tasks[link.address].cancel()
 
     def protocol(self) -> asyncio.Protocol:
         """Return the protocol for a connection to the embedded broker through the one port."""
