@@ -22,6 +22,7 @@ PACKAGE = ROOT / "coeld"
 GROUPS = ("agent", "diagnosis", "sizing", "swarm", "wire")
 SHARED = (
     "compression",
+    "constraint_limits",
     "diagnosis",
     "errors",
     "host",
@@ -78,7 +79,9 @@ CORE = (
     "snapshot",
     "summary",
 )
-PURE = (*CORE, *STAGES, "sim")
+POLICIES = ("models", "storage", "table")
+"""These decide on other things than layouts. Like the stages, they know neither stage nor node."""
+PURE = (*CORE, *STAGES, *POLICIES, "sim")
 PURE_IN_ENGINE = ("coeld.engine.core.route_switch", "coeld.engine.model.limits")
 WITH_GIVEN_CLOCK = ("engine/core", "engine/model/kv_cache", "engine/parallel/kv_copies")
 MEASURING = ("coeld.engine.core.ngram_prefetch",)
@@ -252,7 +255,7 @@ def test_nothing_imports_in_a_circle() -> None:
 def test_stages_do_not_know_each_other_nor_the_node() -> None:
     found = []
     for path in sources():
-        if part(path) not in STAGES:
+        if part(path) not in (*STAGES, *POLICIES):
             continue
         others = {"node", "node_status", HEALTH_RULES, "slot", "summary", "sim", *STAGES} - {
             part(path)

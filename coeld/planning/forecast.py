@@ -25,8 +25,8 @@ from coeld.swarm.deployment.network_cost import PERMILLE
 from coeld.swarm.deployment.planner import predicted_winner
 from coeld.swarm.deployment.price import Pricing, times
 from coeld.swarm.deployment.standby import takeover_s
+from coeld.swarm.storage.table_parts import COPIES
 from coeld.swarm.update.holdings import Goal, Holdings, Wish
-from coeld.swarm.update.table_parts import COPIES
 from coeld.wire.layout import Layout, StageBlocks, Standing, alone, ranks, shares, stages
 from coeld.wire.workload import DEFAULT_WORKLOAD, WorkloadSummary
 

@@ -31,7 +31,7 @@ class SlotEvent(Event, frozen=True, kw_only=True):
 
 
 class ModelEvent(Event, frozen=True):
-    """Something happened that affects which models are open (coeld.swarm.update.residency)."""
+    """Something happened that affects which models are open (coeld.swarm.models.residency)."""
 
 
 class Tick(Event, frozen=True):

@@ -43,14 +43,14 @@ from coeld.swarm.health.pace import PaceFilter, shares_cpus
 from coeld.swarm.health.probation import Probation
 from coeld.swarm.health.quarantine import Quarantine
 from coeld.swarm.health.relapses import Relapses
+from coeld.swarm.models.fallbacks import Fallbacks
+from coeld.swarm.models.residency import Residency
 from coeld.swarm.node_status import describe
 from coeld.swarm.perception.gossip import releases
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.thresholds import Squeeze, with_links, with_resources
 from coeld.swarm.perception.workload import WorkloadMeter
 from coeld.swarm.slot import Slot
-from coeld.swarm.update.fallbacks import Fallbacks
-from coeld.swarm.update.residency import Residency
 from coeld.wire.copying import updated
 from coeld.wire.demand import Priority
 from coeld.wire.health import FAULTS, HealthTable, RelapseRecord

@@ -9,10 +9,10 @@ from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import from_bytes, lot_runs
 from coeld.swarm.deployment.fleet import miss_exponent
 from coeld.swarm.deployment.standby import takeover_s
+from coeld.swarm.models.conflicts import served_models
 from coeld.swarm.slot import Placement, Slot
 from coeld.swarm.snapshot import Swarm
 from coeld.swarm.summary import predict, route_of, summary
-from coeld.swarm.update.conflicts import served_models
 from coeld.wire.health import FAULTS
 from coeld.wire.layout import Layout, ranks, shares
 from coeld.wire.offer import Offer

@@ -41,16 +41,16 @@ from coeld.swarm.events import (
     VersionReplaced,
     WeightsChecked,
 )
+from coeld.swarm.models.release import Rollout
 from coeld.swarm.perception.decode_speed import DecodeMeter
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.thresholds import RateMeter, moved
 from coeld.swarm.perception.workload import WorkloadMeter
 from coeld.swarm.snapshot import Swarm
+from coeld.swarm.storage.disk import Wanted, wanted
 from coeld.swarm.summary import PlacementLog, predict, route_of
-from coeld.swarm.update.disk import Wanted, wanted
 from coeld.swarm.update.grace import grace_periods_s, graces
 from coeld.swarm.update.holdings import Holdings
-from coeld.swarm.update.release import Rollout
 from coeld.swarm.update.switchover import Switchover
 from coeld.wire.copying import updated
 from coeld.wire.deaths import fatal_requests, stopped_requests, suspected_requests

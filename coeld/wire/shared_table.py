@@ -1,6 +1,6 @@
 """Defines the shared table: what the owner has decided for the whole swarm.
 
-Every device has a full copy, and coeld.swarm.update.replication merges copies. Members, tokens, API
+Every device has a full copy, and coeld.swarm.table.replication merges copies. Members, tokens, API
 keys and removals exist only in an encrypted swarm. Rows travel and are stored as JSON.
 
 The fields are frozen, including those of aliases and their defaults. An older release would drop a
@@ -87,7 +87,7 @@ def local_key_row(name: str, stored_hash: str, device: str = "") -> ApiKeyRow:
 
 
 class RemovalRow(Struct, frozen=True, order=True):
-    """Records one change of the swarm's key; see coeld.swarm.update.key_changes."""
+    """Records one change of the swarm's key; see coeld.swarm.table.key_changes."""
 
     secret: Hex256
     first_key: Hex256

@@ -12,11 +12,11 @@ import msgspec
 from coeld.sizing.lot_sets import to_bytes
 from coeld.sizing.shares import borders, shard_carriers
 from coeld.store.manifest import parse_manifest
+from coeld.swarm.models.conflicts import conflicts, served_models
+from coeld.swarm.models.selection import missing_bytes, select, sized
 from coeld.swarm.perception.spreading import View
-from coeld.swarm.update.conflicts import conflicts, served_models
-from coeld.swarm.update.key_changes import current_key
-from coeld.swarm.update.replication import digest, merged
-from coeld.swarm.update.selection import missing_bytes, select, sized
+from coeld.swarm.table.key_changes import current_key
+from coeld.swarm.table.replication import digest, merged
 from coeld.trust.join_token import parse
 from coeld.trust.sealing import Sealer
 from coeld.trust.swarm_key import SwarmKey

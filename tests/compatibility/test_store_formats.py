@@ -1,8 +1,8 @@
 """Newer members do not count on a member whose release cannot read a model's store format."""
 
 from coeld.swarm.deployment.target_speeds import SpeedPredictor
+from coeld.swarm.models.selection import sized
 from coeld.swarm.sim.world import MODEL
-from coeld.swarm.update.selection import sized
 from coeld.wire.copying import updated
 from coeld.wire.offer import offer_for
 from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord

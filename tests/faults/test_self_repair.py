@@ -12,7 +12,7 @@ from coeld import state_files
 from coeld.store.damage import needs_repair
 from coeld.store.encoders import Encoders
 from coeld.store.store import Store
-from coeld.swarm.update.conflicts import kept_name
+from coeld.swarm.models.conflicts import kept_name
 from lab.daemons.agents import DAEMON
 from lab.daemons.several_models import coeld, streaming, swarm_of
 from lab.models.tiny_encoders import write_encoder

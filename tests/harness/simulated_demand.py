@@ -12,9 +12,9 @@ from coeld.ids import Lot, ModelHash
 from coeld.sizing.facts import ModelDemand, NodeConfig
 from coeld.sizing.lot_sets import LotForm
 from coeld.swarm import events
+from coeld.swarm.models.selection import sized
 from coeld.swarm.sim.device import SimDevice, Spec
 from coeld.swarm.sim.world import PROBE_S, World
-from coeld.swarm.update.selection import sized
 
 OPEN_S = 0.5
 LOT_BYTES = 10_000_000

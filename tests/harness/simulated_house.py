@@ -30,9 +30,9 @@ from coeld.settings.config import Config
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotForm, lot_set
 from coeld.swarm import events
+from coeld.swarm.models.selection import sized
 from coeld.swarm.sim.device import SimDevice, Spec
 from coeld.swarm.sim.world import PROBE_S
-from coeld.swarm.update.selection import sized
 from coeld.wire.ipc import commands
 from coeld.wire.ipc import events as reports
 from coeld.wire.ipc.failure import Failure

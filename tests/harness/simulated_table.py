@@ -15,9 +15,9 @@ from coeld.swarm import events
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim.device import SimDevice, Spec
 from coeld.swarm.sim.world import World
-from coeld.swarm.update.deletions import pending_deletions, with_done
-from coeld.swarm.update.key_changes import after_message, message_for
-from coeld.swarm.update.replication import with_member, with_rows
+from coeld.swarm.table.deletions import pending_deletions, with_done
+from coeld.swarm.table.key_changes import after_message, message_for
+from coeld.swarm.table.replication import with_member, with_rows
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.demand import Installed
 from coeld.wire.shared_table import MemberRow, SharedTable

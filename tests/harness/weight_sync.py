@@ -18,7 +18,7 @@ from coeld.store.manifest import Manifest
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store, free_bytes
 from coeld.swarm.events import Event, StoreChecked
-from coeld.swarm.update.disk import Wanted
+from coeld.swarm.storage.disk import Wanted
 from coeld.wire.records import Release
 from lab.waiting import until_async
 

@@ -9,7 +9,7 @@ import pytest
 
 from coeld.swarm.deployment.triggers import DEBOUNCE_S
 from coeld.swarm.events import BackendChosen, SharedTableChanged, UnloadRequested
-from coeld.swarm.update.residency import WARM_S
+from coeld.swarm.models.residency import WARM_S
 from tests.harness.seeds import seeds
 from tests.harness.simulated_demand import DemandWorld, model
 

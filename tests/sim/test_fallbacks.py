@@ -6,8 +6,8 @@ import pytest
 
 from coeld.swarm.deployment.triggers import GRACE_S
 from coeld.swarm.events import ResourcesSampled, UnloadRequested
-from coeld.swarm.update.fallbacks import OUTAGE_S
-from coeld.swarm.update.target_faults import LOSSES_MAX, STEADY_S
+from coeld.swarm.models.fallbacks import OUTAGE_S
+from coeld.swarm.models.target_faults import LOSSES_MAX, STEADY_S
 from coeld.wire.demand import Priority
 from lab.sizes import sized
 from tests.harness.simulated_demand import DemandWorld, model

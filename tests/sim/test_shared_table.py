@@ -8,10 +8,10 @@ from msgspec import structs
 
 from coeld import state_files
 from coeld.swarm.sim.device import SimDevice, SimNetwork
-from coeld.swarm.update.aliases import next_entry
-from coeld.swarm.update.deletions import with_deletion
-from coeld.swarm.update.key_changes import excluded_by, with_removal
-from coeld.swarm.update.replication import with_rows
+from coeld.swarm.table.aliases import next_entry
+from coeld.swarm.table.deletions import with_deletion
+from coeld.swarm.table.key_changes import excluded_by, with_removal
+from coeld.swarm.table.replication import with_rows
 from coeld.wire.demand import Installed, Release
 from coeld.wire.shared_table import ApiKeyRow, SharedTable, TokenRecord
 from tests.harness.seeds import seeds

@@ -26,7 +26,7 @@ from coeld.settings.config import Config
 from coeld.store.staging import Staging
 from coeld.store.store import Store
 from coeld.swarm.events import Event, InstallsChanged
-from coeld.swarm.update.installs import is_done, whose_turn
+from coeld.swarm.models.installs import is_done, whose_turn
 from coeld.wire.demand import MODELS_MAX, Install, InstallState
 from coeld.wire.records import DeviceRecord
 

@@ -43,12 +43,12 @@ from coeld.swarm.events import (
     SharedTableChanged,
     UnloadRequested,
 )
+from coeld.swarm.models.conflicts import conflicts, loses_name
+from coeld.swarm.models.installs import pending
+from coeld.swarm.models.selection import missing_bytes
 from coeld.swarm.node import Node
-from coeld.swarm.update.aliases import defaults_of, next_entry, targets, with_fallbacks
-from coeld.swarm.update.conflicts import conflicts, loses_name
-from coeld.swarm.update.deletions import is_deleted, pending_deletions, with_deletion, with_done
-from coeld.swarm.update.installs import pending
-from coeld.swarm.update.selection import missing_bytes
+from coeld.swarm.table.aliases import defaults_of, next_entry, targets, with_fallbacks
+from coeld.swarm.table.deletions import is_deleted, pending_deletions, with_deletion, with_done
 from coeld.wire.defaults import NO_DEFAULTS, Defaults
 from coeld.wire.demand import Aliases, Installed
 from coeld.wire.records import DeviceRecord

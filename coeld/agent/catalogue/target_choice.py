@@ -18,7 +18,7 @@ from coeld.errors import (
     RequestError,
 )
 from coeld.swarm.events import AliasRequested, Event
-from coeld.swarm.update.residency import Residency
+from coeld.swarm.models.residency import Residency
 from coeld.wire.demand import Installed
 from coeld.wire.requests import Admitted, AnswerEvent, Done, PromptProgress
 from coeld.wire.status import FallbackStatus

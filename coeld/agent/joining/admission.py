@@ -30,7 +30,7 @@ from coeld.agent.support.tasks import aligned_delay_s
 from coeld.errors import BadRequest, ModelError, Unavailable
 from coeld.host.tcp import Address
 from coeld.settings.network import joined_address
-from coeld.swarm.update.replication import merged
+from coeld.swarm.table.replication import merged
 from coeld.trust.handshake import NO_INVITATION, Channel, Line
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.shared_table import TokenRecord

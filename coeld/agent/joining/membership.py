@@ -2,7 +2,7 @@
 
 What a swarm's key protects holds as long as the right devices have it. `coeld invite` makes one
 when there is none, so the first device needs no other. To remove a device is to give all others a
-new key (coeld.swarm.update.key_changes).
+new key (coeld.swarm.table.key_changes).
 
 Only users of the unix socket may ask for any of this, except that an owner's key may invite.
 """
@@ -37,8 +37,8 @@ from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import joined_address
 from coeld.store.store import Store
-from coeld.swarm.update.key_changes import excluded_by, with_removal
-from coeld.swarm.update.replication import valid_keys, without_member
+from coeld.swarm.table.key_changes import excluded_by, with_removal
+from coeld.swarm.table.replication import valid_keys, without_member
 from coeld.trust import join_token, swarm_key
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.records import DeviceRecord

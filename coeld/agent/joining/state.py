@@ -27,8 +27,8 @@ from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import joined_address
 from coeld.store.store import Store
-from coeld.swarm.update.key_changes import excluded_by
-from coeld.swarm.update.replication import with_member, with_rows
+from coeld.swarm.table.key_changes import excluded_by
+from coeld.swarm.table.replication import with_member, with_rows
 from coeld.trust import swarm_key
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.records import DeviceRecord

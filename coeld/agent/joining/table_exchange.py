@@ -5,7 +5,7 @@ may have missed a key change. While all members run and agree, nothing is sent.
 
 Each message is one line of JSON, over TLS with certificates from the swarm's first key. Removed
 devices have that too, so it grants nothing: it proves the ids of both ends, by which
-coeld.swarm.update.key_changes decides. A swarm without a key sends the messages over HTTP.
+coeld.swarm.table.key_changes decides. A swarm without a key sends the messages over HTTP.
 """
 
 import asyncio
@@ -31,8 +31,8 @@ from coeld.host.address import parse_ip, resolve
 from coeld.host.async_tcp import connect
 from coeld.host.tcp import Address
 from coeld.ids import NodeId
-from coeld.swarm.update.key_changes import after_message, first_key, message_for
-from coeld.swarm.update.replication import merged
+from coeld.swarm.table.key_changes import after_message, first_key, message_for
+from coeld.swarm.table.replication import merged
 from coeld.trust import TABLE_EXCHANGE
 from coeld.trust.swarm_key import new_key
 from coeld.wire.health import DISK_STALL_S

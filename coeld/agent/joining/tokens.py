@@ -16,7 +16,7 @@ from coeld.agent.shared_state.replica import Replica
 from coeld.errors import BadRequest, Starting
 from coeld.host.address import is_scoped
 from coeld.settings.network import joined_address
-from coeld.swarm.update.replication import with_rows
+from coeld.swarm.table.replication import with_rows
 from coeld.trust import join_token, swarm_key
 from coeld.trust.join_token import VALID_S, VALID_S_MAX, Token
 from coeld.trust.swarm_key import SwarmKey

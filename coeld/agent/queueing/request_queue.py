@@ -1,6 +1,6 @@
 """The one place where a request waits for its model.
 
-The node decides when a request may begin (coeld.swarm.update.residency). Until then it waits here:
+The node decides when a request may begin (coeld.swarm.models.residency). Until then it waits here:
 behind the answers of other models, while its own is fetched and loaded, and while that switches to
 a new version. A request has one deadline, which moves whenever its model makes progress. It also
 gives up when its model cannot be opened. Once admitted, it is answered by one version of the model,

@@ -27,8 +27,8 @@ from coeld.store.manifest import parse_manifest
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store, size_text
 from coeld.swarm.events import VersionReplaced, WeightsChecked
+from coeld.swarm.models.conflicts import loses_name
 from coeld.swarm.node import Node
-from coeld.swarm.update.conflicts import loses_name
 from coeld.wire.demand import Installed, Release
 
 POLL_S: Final = 1.0

@@ -17,7 +17,7 @@ from msgspec import Struct
 from coeld.errors import CoeldError
 from coeld.importing.sources.names import find_name, model_name, parse_alias
 from coeld.settings.text_files import decoded
-from coeld.swarm.update.aliases import after_edit, targets
+from coeld.swarm.table.aliases import after_edit, targets
 from coeld.wire.defaults import Defaults
 from coeld.wire.demand import MODELS_MAX, Alias, Aliases, ModelNames
 from coeld.wire.shared_table import TABLE_BYTES_MAX

@@ -24,7 +24,7 @@ from coeld.agent.shared_state.alias_edit import InvalidEdit, edited_aliases
 from coeld.errors import BadModelFile, ModelError
 from coeld.store import folders
 from coeld.store.store import Store
-from coeld.swarm.update.aliases import after_joining, defaults_of, merged, next_entry
+from coeld.swarm.table.aliases import after_joining, defaults_of, merged, next_entry
 from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Alias, Aliases
 

@@ -27,8 +27,8 @@ from coeld.agent.shared_state import alias_file
 from coeld.host.disk_threads import Defer, in_state_thread, write_now
 from coeld.host.versioned import read_versioned
 from coeld.store.store import Store
-from coeld.swarm.update.key_changes import current_key, with_saved_copy
-from coeld.swarm.update.replication import digest, merged, revoked_ids, with_revoked, with_rows
+from coeld.swarm.table.key_changes import current_key, with_saved_copy
+from coeld.swarm.table.replication import digest, merged, revoked_ids, with_revoked, with_rows
 from coeld.trust import swarm_key
 from coeld.trust.swarm_key import SwarmKey
 from coeld.wire.shared_table import ApiKeyRow, DeletionRow, SharedTable, local_key_row

@@ -12,7 +12,7 @@ from coeld.store.encoders import Encoders
 from coeld.store.integrity import manifest_files
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
-from coeld.swarm.update.conflicts import kept_name
+from coeld.swarm.models.conflicts import kept_name
 
 log = logging.getLogger(__name__)
 

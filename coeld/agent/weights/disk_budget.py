@@ -2,7 +2,7 @@
 
 A device that loses a lot keeps its blobs and serves them to others. Such spare copies are deleted
 for the files of an alias's fallback. If the store has a budget, they are also deleted for lots that
-were won, and when the store exceeds it. coeld.swarm.update.disk decides which may go.
+were won, and when the store exceeds it. coeld.swarm.storage.disk decides which may go.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from coeld.errors import DiskFull, ModelError, is_store_locked
 from coeld.host.disk_threads import entered, finish_in_thread
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store, free_bytes
-from coeld.swarm.update.disk import StoredBlob, Wanted
+from coeld.swarm.storage.disk import StoredBlob, Wanted
 
 MARGIN_BYTES: Final = 64 << 20
 """Downloads stop this far before the reserve, so that a growing log does not use it at once."""

@@ -19,7 +19,7 @@ from coeld.sizing.lot_sets import lot_set
 from coeld.store.manifest import Manifest, parse_manifest
 from coeld.store.store import Store
 from coeld.swarm.events import DraftHeadFound, SlotEvent
-from coeld.swarm.update.disk import Wanted
+from coeld.swarm.storage.disk import Wanted
 
 log = logging.getLogger(__name__)
 

@@ -30,8 +30,8 @@ from coeld.store.manifest import Manifest
 from coeld.store.staging import running_imports
 from coeld.store.store import Store
 from coeld.swarm.events import Event, StoreListed
-from coeld.swarm.update.aliases import with_fallbacks
-from coeld.swarm.update.selection import sized
+from coeld.swarm.models.selection import sized
+from coeld.swarm.table.aliases import with_fallbacks
 from coeld.wire.demand import LABEL_CHARS_MAX, Alias, Aliases, Installed
 
 SCAN_S: Final = 2.0

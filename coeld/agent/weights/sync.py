@@ -40,7 +40,7 @@ from coeld.sizing.lot_sets import LotForm
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from coeld.swarm.events import LoadFailed, SlotEvent, StoreChecked, TableChecked
-from coeld.swarm.update.disk import Wanted
+from coeld.swarm.storage.disk import Wanted
 from coeld.wire.health import DISK_STALL_S
 from coeld.wire.status import NextVersionStatus, WeightsStatus
 

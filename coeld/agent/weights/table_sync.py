@@ -1,6 +1,6 @@
 """Keeps this device's share of the open model's n-gram table on its disk, and reports it.
 
-coeld.swarm.update.table_parts decides which parts that is.
+coeld.swarm.storage.table_parts decides which parts that is.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ from coeld.agent.weights.downloader import Downloader, first_batch
 from coeld.sizing.lot_sets import to_bytes
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
-from coeld.swarm.update.table_parts import TableCopies
+from coeld.swarm.storage.table_parts import TableCopies
 from coeld.wire.records import TableHolding
 
 

@@ -19,8 +19,8 @@ from coeld.store.manifest import Manifest
 from coeld.store.shape import BlobRef
 from coeld.store.store import Store
 from coeld.swarm.events import ReleaseFound, SlotEvent
-from coeld.swarm.update.disk import Wanted
-from coeld.swarm.update.release import release_of
+from coeld.swarm.models.release import release_of
+from coeld.swarm.storage.disk import Wanted
 from coeld.wire.records import Release
 from coeld.wire.rollout import RolloutProgress
 

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, Protocol
 from msgspec import convert
 from msgspec.structs import replace
 
+from coeld.constraint_limits.check import check_limits
 from coeld.engine.core.repetition import RepetitionGuard, requested_count
 from coeld.engine.core.request import EchoRequest, FinishReason, Request
 from coeld.engine.core.sampler import Sampler
@@ -36,7 +37,6 @@ from coeld.engine.serving.text.schemas import enforceable, enforceable_tool
 from coeld.engine.serving.text.tokenizer import Context, ModelText, Stream
 from coeld.engine.serving.vision.images import Files
 from coeld.errors import BadRequest, CoeldError
-from coeld.sizing.constraints import check_limits
 from coeld.store.shape import REQUANTIZED_BITS
 from coeld.wire import requests as events
 from coeld.wire.images import OMITTED, without

@@ -25,7 +25,7 @@ from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.manifest import Manifest
 from coeld.store.staging import remove_unfinished, unfinished
 from coeld.store.store import Store, size_text
-from coeld.swarm.update.aliases import (
+from coeld.swarm.table.aliases import (
     check_unaliased,
     next_entry,
     targets,

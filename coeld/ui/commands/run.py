@@ -24,7 +24,7 @@ from coeld.importing.sources.stamps import is_imported_from
 from coeld.settings.config import Config, load
 from coeld.store.encoders import EncoderManifest, Encoders, not_for_chat
 from coeld.store.store import Store
-from coeld.swarm.update.aliases import targets
+from coeld.swarm.table.aliases import targets
 from coeld.ui.arguments import store_of
 from coeld.ui.client import POLL_S, socket_of
 from coeld.ui.commands.ask import add_asking_options, ask

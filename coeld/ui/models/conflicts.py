@@ -12,7 +12,7 @@ from coeld.host.places import places
 from coeld.settings.config import load
 from coeld.store.encoders import Encoders
 from coeld.store.store import Store
-from coeld.swarm.update.conflicts import former_name
+from coeld.swarm.models.conflicts import former_name
 from coeld.ui.client import POLL_S
 from coeld.wire.status import Check, DaemonStatus
 

@@ -20,7 +20,7 @@ from coeld.store.damage import missing_files
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.staging import unfinished
 from coeld.store.store import Store, size_text
-from coeld.swarm.update.aliases import targets
+from coeld.swarm.table.aliases import targets
 from coeld.ui.arguments import store_option
 from coeld.ui.client import socket_of
 from coeld.ui.models.conflicts import describe, kept_models

@@ -6,7 +6,7 @@ from coeld.agent.shared_state.alias_file import read_aliases
 from coeld.importing.sources.names import find_name, model_name
 from coeld.store.encoders import Encoders
 from coeld.store.store import Store
-from coeld.swarm.update.aliases import targets
+from coeld.swarm.table.aliases import targets
 
 
 def stored_names(store: Store) -> set[str]:

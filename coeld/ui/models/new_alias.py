@@ -9,7 +9,7 @@ from coeld.agent.shared_state.alias_file import read_aliases
 from coeld.errors import BadRequest, UnknownModel
 from coeld.importing.sources.names import alias_name, parse_alias
 from coeld.store.store import Store
-from coeld.swarm.update.aliases import (
+from coeld.swarm.table.aliases import (
     check_defaults,
     check_free,
     defaults_of,

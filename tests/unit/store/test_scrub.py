@@ -22,7 +22,7 @@ from coeld.store.integrity.scrub import (
 from coeld.store.manifest import parse_manifest
 from coeld.store.staging import Staging
 from coeld.store.store import Store
-from coeld.swarm.update.aliases import merged
+from coeld.swarm.table.aliases import merged
 from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Alias
 from tests.fakes.fake_model import install

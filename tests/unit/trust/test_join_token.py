@@ -11,7 +11,7 @@ import pytest
 from msgspec import structs
 
 from coeld.errors import BadRequest
-from coeld.swarm.update.replication import merged
+from coeld.swarm.table.replication import merged
 from coeld.trust import join_token, swarm_key
 from coeld.trust.invitation import read_code
 from coeld.trust.join_token import PREFIX, TOKENS_MAX, check_room, new_token, parse

@@ -10,7 +10,7 @@ import pytest
 from coeld import state_files
 from coeld.agent.shared_state.alias_file import read_aliases
 from coeld.store.store import Store
-from coeld.swarm.update.aliases import defaults_of, with_fallbacks
+from coeld.swarm.table.aliases import defaults_of, with_fallbacks
 from coeld.ui.cli import main
 from lab.models.importing import linked
 from lab.models.tiny_encoders import write_encoder

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from coeld.agent.catalogue.installer import Installation
-from coeld.swarm.update.installs import pending, whose_turn
+from coeld.swarm.models.installs import pending, whose_turn
 from coeld.wire.records import DeviceRecord
 from coeld.wire.status import InstallStatus
 

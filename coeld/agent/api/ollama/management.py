@@ -29,7 +29,7 @@ from coeld.agent.support.tasks import wait_at_most
 from coeld.errors import BadModelFile, BadRequest, ModelError, UnsupportedModel
 from coeld.importing.sources.catalogue import CatalogueEntry, catalogue
 from coeld.importing.sources.names import alias_name, installed_name, parse_alias
-from coeld.swarm.update.aliases import check_defaults, check_free, check_unaliased, inherited
+from coeld.swarm.table.aliases import check_defaults, check_free, check_unaliased, inherited
 from coeld.wire.status import DaemonStatus
 
 PROGRESS_S: Final = 0.25

@@ -11,8 +11,8 @@ from msgspec import Meta, Struct
 
 from coeld.agent.api.openai.budgets import BUDGET_FIELDS, Budget, BudgetMessage, first_budget
 from coeld.agent.api.openai.nulls import Fields, Schema
+from coeld.constraint_limits.limits import SYMBOLS
 from coeld.errors import BadRequest
-from coeld.sizing.constraint_limits import SYMBOLS
 from coeld.wire.requests import Effort, OutputFormat, Tool
 
 NAME_CHARS: Final = r"\A[\w.:/-]{1,128}\Z"

@@ -28,8 +28,8 @@ from coeld.agent.api.openai.messages import ChatMessage, conversation
 from coeld.agent.api.openai.nulls import Fields, present, without_nulls
 from coeld.agent.api.openai.samplers import INFILL, sampler_fields, steps_of
 from coeld.agent.api.openai.unsupported import EVERYWHERE, NEUTRAL, REMEDIES
+from coeld.constraint_limits.check import check_limits
 from coeld.errors import BadRequest
-from coeld.sizing.constraints import check_limits
 from coeld.wire.defaults import Defaults
 from coeld.wire.images import marks_in
 from coeld.wire.nesting import values_by_depth

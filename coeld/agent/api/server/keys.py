@@ -17,8 +17,8 @@ from typing import Final
 
 from coeld.agent.shared_state.replica import Replica
 from coeld.errors import BadRequest, CoeldError
-from coeld.swarm.update.key_changes import excluded_by
-from coeld.swarm.update.replication import valid_keys, with_rows
+from coeld.swarm.table.key_changes import excluded_by
+from coeld.swarm.table.replication import valid_keys, with_rows
 from coeld.wire.shared_table import ApiKeyRow, SharedTable, local_key_row
 
 KEYS_MAX: Final = 1000

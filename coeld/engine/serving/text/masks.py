@@ -13,6 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 from tokenizers import Tokenizer
 
+from coeld.constraint_limits.grammar_size import IS_LARK
+from coeld.constraint_limits.graphs import post_order
 from coeld.engine.serving.text.background import stop_if_cancelled
 from coeld.engine.serving.text.closing import Closer
 from coeld.engine.serving.text.dead_ends import dead_end
@@ -20,8 +22,6 @@ from coeld.engine.serving.text.dialects import MARKS
 from coeld.engine.serving.text.validation import cause_of
 from coeld.errors import BadRequest
 from coeld.host.heap import give_memory_back
-from coeld.sizing.grammar_size import IS_LARK
-from coeld.sizing.graphs import post_order
 from coeld.wire.requests import OutputFormat
 
 WORD: Final = 32

@@ -7,14 +7,14 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
+from coeld.constraint_limits.subschemas import COMBINATORS as COMBINATORS
+from coeld.constraint_limits.subschemas import DEFINITIONS, MEMBERS
+from coeld.constraint_limits.subschemas import ENFORCED as ENFORCED
+from coeld.constraint_limits.subschemas import Schema as Schema
 from coeld.engine.serving.text.background import stop_if_cancelled
 from coeld.engine.serving.text.unsafe_numbers import is_costly_divisor
 from coeld.engine.serving.text.validation import SchemaParts, problem
 from coeld.errors import BadRequest
-from coeld.sizing.subschemas import COMBINATORS as COMBINATORS
-from coeld.sizing.subschemas import DEFINITIONS, MEMBERS
-from coeld.sizing.subschemas import ENFORCED as ENFORCED
-from coeld.sizing.subschemas import Schema as Schema
 from coeld.wire.requests import Tool
 
 MAPS: Final = (*MEMBERS, *DEFINITIONS)

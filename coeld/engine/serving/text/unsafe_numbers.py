@@ -5,7 +5,7 @@ from decimal import Decimal
 from typing import Any, Final
 from urllib.parse import unquote
 
-from coeld.sizing.subschemas import DEFINITIONS, MEMBERS
+from coeld.constraint_limits.subschemas import DEFINITIONS, MEMBERS
 
 UPPER_BOUNDS: Final = frozenset(("const", "enum", "maximum", "exclusiveMaximum"))
 SAMPLES: Final = frozenset(("default", "example", "examples"))

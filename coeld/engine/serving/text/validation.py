@@ -5,10 +5,8 @@ from collections.abc import Callable
 from functools import cached_property, lru_cache
 from typing import Any, Final
 
-from coeld.engine.serving.text.background import stop_if_cancelled
-from coeld.engine.serving.text.unsafe_numbers import unsafe_number
-from coeld.sizing.graphs import post_order
-from coeld.sizing.subschemas import (
+from coeld.constraint_limits.graphs import post_order
+from coeld.constraint_limits.subschemas import (
     BRANCHES,
     CONTENTS,
     DEFINITIONS,
@@ -17,6 +15,8 @@ from coeld.sizing.subschemas import (
     Schema,
     is_merged,
 )
+from coeld.engine.serving.text.background import stop_if_cancelled
+from coeld.engine.serving.text.unsafe_numbers import unsafe_number
 
 CACHED_CHARS_MAX: Final = 2048
 CIRCULAR: Final = "circular references with sibling keys"

@@ -18,9 +18,9 @@ from coeld.errors import (
 )
 from coeld.swarm.deployment.target_speeds import SpeedPredictor
 from coeld.swarm.events import SharedTableChanged, StoreListed
-from coeld.swarm.update.fallbacks import Fallbacks
-from coeld.swarm.update.residency import Residency
-from coeld.swarm.update.selection import sized
+from coeld.swarm.models.fallbacks import Fallbacks
+from coeld.swarm.models.residency import Residency
+from coeld.swarm.models.selection import sized
 from coeld.wire.demand import Installed
 from coeld.wire.records import DeviceRecord
 from coeld.wire.requests import Admitted, AnswerEvent, TextDelta

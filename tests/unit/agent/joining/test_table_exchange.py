@@ -10,7 +10,7 @@ from coeld.agent.api.server.keys import KeyRight
 from coeld.agent.joining import state
 from coeld.agent.shared_state.alias_file import add_aliases, read_aliases
 from coeld.agent.shared_state.replica import Replica
-from coeld.swarm.update.key_changes import with_removal
+from coeld.swarm.table.key_changes import with_removal
 from coeld.trust.swarm_key import new_key
 from coeld.wire.demand import Alias
 from lab.waiting import until_async

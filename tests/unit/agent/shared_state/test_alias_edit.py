@@ -10,7 +10,7 @@ from coeld import state_files
 from coeld.agent.repair.file_check import FileCheck
 from coeld.agent.shared_state.alias_file import FILE, add_aliases, read_aliases, rejected_edit
 from coeld.store.store import Store
-from coeld.swarm.update.aliases import merged
+from coeld.swarm.table.aliases import merged
 from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Alias
 from tests.harness.damage import damage

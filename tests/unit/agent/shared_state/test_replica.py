@@ -23,8 +23,8 @@ from coeld.host.pause import Pause
 from coeld.host.state_dir import Identity
 from coeld.host.versioned import read_versioned
 from coeld.store.store import Store
-from coeld.swarm.update.key_changes import with_removal
-from coeld.swarm.update.replication import with_revoked
+from coeld.swarm.table.key_changes import with_removal
+from coeld.swarm.table.replication import with_revoked
 from coeld.trust.swarm_key import new_key
 from coeld.wire.defaults import Defaults
 from coeld.wire.shared_table import local_key_row

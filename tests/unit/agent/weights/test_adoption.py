@@ -12,8 +12,8 @@ from coeld.ids import ModelHash
 from coeld.store.encoders import Encoders
 from coeld.store.manifest import Manifest, parse_manifest
 from coeld.store.store import NAME_PATTERN, Store
-from coeld.swarm.update.conflicts import conflicts, kept_name
-from coeld.swarm.update.disk import Wanted
+from coeld.swarm.models.conflicts import conflicts, kept_name
+from coeld.swarm.storage.disk import Wanted
 from coeld.ui.cli import main
 from coeld.ui.models.conflicts import conflict_checks
 from coeld.wire.demand import REPLACES_MAX, Installed, Release, replaced_by_update

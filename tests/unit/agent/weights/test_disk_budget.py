@@ -9,7 +9,7 @@ from coeld.agent.weights import disk_budget
 from coeld.agent.weights.blob_index import BlobIndex
 from coeld.agent.weights.disk_budget import DiskBudget
 from coeld.errors import ModelError
-from coeld.swarm.update.disk import Wanted
+from coeld.swarm.storage.disk import Wanted
 from lab.models.importing import linked
 
 

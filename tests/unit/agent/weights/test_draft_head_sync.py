@@ -9,7 +9,7 @@ from coeld.agent.weights import sync
 from coeld.ids import Lot
 from coeld.store.store import Store
 from coeld.swarm.events import DraftHeadFound
-from coeld.swarm.update.disk import Wanted
+from coeld.swarm.storage.disk import Wanted
 from coeld.ui.cli import main
 from lab.models.tiny_hybrids import write_hybrid
 from tests.harness.weight_sync import Device, holding

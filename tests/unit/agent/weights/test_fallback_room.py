@@ -9,7 +9,7 @@ from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.weights.transfers import Transfers
 from coeld.settings.config import Config
 from coeld.store.store import Store
-from coeld.swarm.update.disk import Wanted
+from coeld.swarm.storage.disk import Wanted
 from lab.models.importing import linked
 from tests.harness.engine_options import OPTIONS
 

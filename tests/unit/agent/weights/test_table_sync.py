@@ -7,8 +7,8 @@ import pytest
 from coeld.agent.weights import sync
 from coeld.sizing.lot_sets import from_bytes
 from coeld.swarm.events import TableChecked
-from coeld.swarm.update.disk import Wanted
-from coeld.swarm.update.table_parts import TableCopies
+from coeld.swarm.storage.disk import Wanted
+from coeld.swarm.storage.table_parts import TableCopies
 from coeld.wire.records import TableHolding
 from lab.models.importing import linked
 from tests.harness.ngram_tables import tiny_qwen4

@@ -13,7 +13,7 @@ from coeld.agent.weights import sync
 from coeld.ids import Lot
 from coeld.store.store import Store
 from coeld.swarm.events import ReleaseFound
-from coeld.swarm.update.disk import Wanted
+from coeld.swarm.storage.disk import Wanted
 from coeld.wire.records import Release
 from coeld.wire.rollout import RolloutProgress
 from tests.harness.weight_sync import Device, holding

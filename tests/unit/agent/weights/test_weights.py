@@ -15,7 +15,7 @@ from coeld.ids import Lot
 from coeld.store import store as store_module
 from coeld.store.store import Store
 from coeld.swarm.events import LoadFailed
-from coeld.swarm.update.disk import Wanted
+from coeld.swarm.storage.disk import Wanted
 from coeld.wire.ipc import commands, events
 from lab.models.importing import linked
 from lab.waiting import WAIT_S, until_async

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from coeld.agent.api.openai.request import parse
+from coeld.constraint_limits.check import check_limits
+from coeld.constraint_limits.graphs import post_order
 from coeld.errors import BadRequest
-from coeld.sizing.constraints import check_limits
-from coeld.sizing.graphs import post_order
 from coeld.wire.requests import GenerationRequest, OutputFormat, Tool
 from tests.harness.large_constraints import (
     SHAPES,

@@ -5,14 +5,14 @@ from random import Random
 
 import pytest
 
-from coeld.swarm.update.key_changes import (
+from coeld.swarm.table.key_changes import (
     after_message,
     current_key,
     excluded_by,
     message_for,
     with_removal,
 )
-from coeld.swarm.update.replication import merged, with_member, with_rows
+from coeld.swarm.table.replication import merged, with_member, with_rows
 from coeld.wire.demand import Alias
 from coeld.wire.shared_table import ApiKeyRow, DeletionRow, MemberRow, SharedTable, TokenRecord
 from lab.sizes import sized

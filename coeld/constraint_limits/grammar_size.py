@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from coeld.sizing import constraint_limits as limits
-from coeld.sizing.graphs import post_order
-from coeld.sizing.regex_size import CLASS, SequenceCounter
-from coeld.sizing.schema_size import SchemaCounter
+from coeld.constraint_limits import limits
+from coeld.constraint_limits.graphs import post_order
+from coeld.constraint_limits.regex_size import CLASS, SequenceCounter
+from coeld.constraint_limits.schema_size import SchemaCounter
 
 IS_LARK: Final = re.compile(r"^[^\S\n]*(?:%llguidance\b|start\s*:)", re.MULTILINE)
 """llguidance's own test takes quadratic time for blank lines."""

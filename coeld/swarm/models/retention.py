@@ -1,7 +1,7 @@
 """Keeps the targets of an alias in memory through an outage, like a model without an alias. Pure.
 
 Requests go to a fallback at once, but loading the better target again can take minutes. So it stays
-open, although the selection (coeld.swarm.update.selection) has left it out:
+open, although the selection (coeld.swarm.models.selection) has left it out:
 
 | while its devices are away | the target |
 |---|---|
@@ -16,8 +16,8 @@ Its device lists it as in use, so members of all releases keep it open.
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from coeld.swarm.update.fallbacks import OUTAGE_S, Fallbacks, running
-from coeld.swarm.update.selection import Models, missing_bytes, shares
+from coeld.swarm.models.fallbacks import OUTAGE_S, Fallbacks, running
+from coeld.swarm.models.selection import Models, missing_bytes, shares
 from coeld.wire.copying import updated
 from coeld.wire.demand import Installed, Priority, Want
 from coeld.wire.offer import offer_for

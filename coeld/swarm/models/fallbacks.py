@@ -6,7 +6,7 @@ follows from the records, so all members rank alike.
 An alias is *active* on a device that has it as its default or has had a request for it, until it is
 unloaded. That device wants its best target open, and also the one that the small devices could
 serve alone. It gossips a target that the swarm keeps losing as *postponed*. Such a target is
-unusable, and so is one whose weights cannot be loaded (coeld.swarm.update.target_faults).
+unusable, and so is one whose weights cannot be loaded (coeld.swarm.models.target_faults).
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
@@ -15,8 +15,8 @@ from typing import Final, Protocol
 
 from coeld.ids import NodeId
 from coeld.swarm.events import StoreListed
-from coeld.swarm.update.selection import Models, small_devices
-from coeld.swarm.update.target_faults import STEADY_S, LoadFailure, LossCount, load_failure
+from coeld.swarm.models.selection import Models, small_devices
+from coeld.swarm.models.target_faults import STEADY_S, LoadFailure, LossCount, load_failure
 from coeld.wire.demand import Installed, Priority
 from coeld.wire.health import FAULTS
 from coeld.wire.records import DeviceRecord

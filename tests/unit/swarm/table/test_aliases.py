@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from coeld.errors import BadRequest
-from coeld.swarm.update.aliases import merged, next_entry, targets
+from coeld.swarm.table.aliases import merged, next_entry, targets
 from coeld.wire.demand import MODELS_MAX, Alias
 
 

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from coeld.sizing.lot_sets import to_bytes
 from coeld.swarm.deployment.target_speeds import SpeedPredictor
 from coeld.swarm.events import StoreListed
-from coeld.swarm.update.fallbacks import Fallbacks
-from coeld.swarm.update.selection import sized
-from coeld.swarm.update.target_faults import LOSSES_MAX, RETRY_S, STEADY_S
+from coeld.swarm.models.fallbacks import Fallbacks
+from coeld.swarm.models.selection import sized
+from coeld.swarm.models.target_faults import LOSSES_MAX, RETRY_S, STEADY_S
 from coeld.wire.demand import Priority, Want
 from coeld.wire.records import DeviceRecord, ModelRecord
 from tests.harness.simulated_demand import model

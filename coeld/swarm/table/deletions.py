@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 from msgspec import structs
 
 from coeld.ids import NodeId
-from coeld.swarm.update.replication import with_rows
+from coeld.swarm.table.replication import with_rows
 from coeld.wire.demand import COUNTER_MAX, Installed
 from coeld.wire.shared_table import DeletionRow, SharedTable
 

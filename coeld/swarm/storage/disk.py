@@ -7,7 +7,7 @@ from typing import NamedTuple
 from coeld.ids import Lot
 from coeld.sizing.lot_sets import LotSet, members
 from coeld.swarm.snapshot import Swarm
-from coeld.swarm.update.table_parts import COPIES, TableCopies, parts_by_disk
+from coeld.swarm.storage.table_parts import COPIES, TableCopies, parts_by_disk
 from coeld.wire.layout import Layout
 
 

@@ -5,11 +5,11 @@ selection: wanted models by priority, as many as fit in the swarm's memory. Each
 and gives each a share of its budget; within that share the model's auction places its lots.
 
 A model that is no longer selected begins no requests, and is closed once no device has any left.
-The targets of an alias may stay open for longer (coeld.swarm.update.retention).
+The targets of an alias may stay open for longer (coeld.swarm.models.retention).
 Requests for a model that is not open take a ticket, and models are opened in that order. If others
 are already waiting when a model has loaded, it keeps its place for a turn of several times its load
 time, so that competing clients spend most of the time on answers and not on switching.
-No request begins while its model changes to a new version (coeld.swarm.update.release).
+No request begins while its model changes to a new version (coeld.swarm.models.release).
 
 A device stops wanting a model, even its default, when the owner unloads it at any device, or after
 the idle time. The next request opens it again.
@@ -34,12 +34,12 @@ from coeld.swarm.events import (
     StoreListed,
     UnloadRequested,
 )
-from coeld.swarm.update.conflicts import served_models
-from coeld.swarm.update.deletions import is_deleted
-from coeld.swarm.update.fallbacks import Fallbacks
-from coeld.swarm.update.retention import Retention
-from coeld.swarm.update.selection import Models, fit_together, missing_bytes, select, want_order
-from coeld.swarm.update.unloading import UnloadOrders
+from coeld.swarm.models.conflicts import served_models
+from coeld.swarm.models.fallbacks import Fallbacks
+from coeld.swarm.models.retention import Retention
+from coeld.swarm.models.selection import Models, fit_together, missing_bytes, select, want_order
+from coeld.swarm.models.unloading import UnloadOrders
+from coeld.swarm.table.deletions import is_deleted
 from coeld.wire.copying import updated
 from coeld.wire.demand import (
     COUNTER_MAX,

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from coeld.ids import Lot
-from coeld.swarm.update.disk import StoredBlob, Wanted
+from coeld.swarm.storage.disk import StoredBlob, Wanted
 
 LOTS = [Lot(layer, expert) for layer in range(4) for expert in range(4)]
 

@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from coeld.sizing import constraint_limits as limits
+from coeld.constraint_limits import limits
 
 CLASS: Final = r"\[(?:[^\]\\]++|\\.)*+\]?"
 """The closing bracket is optional, or each of many opening ones would be searched to the end."""

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from coeld.ids import Lot, ModelHash, NodeId
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import lot_set, to_bytes
-from coeld.swarm.update.release import all_may_switch
+from coeld.swarm.models.release import all_may_switch
 from coeld.wire.offer import Offer
 from coeld.wire.records import DeviceRecord, ModelRecord, Release
 from coeld.wire.rollout import RolloutPhase, RolloutProgress, Versions

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from coeld.ids import ModelHash, NodeId
-from coeld.swarm.update.installs import is_done, pending, whose_turn
+from coeld.swarm.models.installs import is_done, pending, whose_turn
 from coeld.wire.demand import Install, Installed, InstallState, Release
 from coeld.wire.records import DeviceRecord, read_record
 

@@ -5,8 +5,8 @@ from random import Random
 import pytest
 
 from coeld.ids import Lot
-from coeld.swarm.update.disk import StoredBlob, Wanted
-from coeld.swarm.update.table_parts import TableCopies
+from coeld.swarm.storage.disk import StoredBlob, Wanted
+from coeld.swarm.storage.table_parts import TableCopies
 from lab.sizes import sized
 
 PARTS, BATCH = 175, 8

@@ -8,8 +8,8 @@ import pytest
 from coeld.swarm.deployment.fleet import fleet_of
 from coeld.swarm.deployment.target_speeds import SpeedPredictor, TargetSpeed, fleet_for
 from coeld.swarm.events import StoreListed
-from coeld.swarm.update.fallbacks import Fallbacks
-from coeld.swarm.update.selection import fit_together, shares, sized, small_devices
+from coeld.swarm.models.fallbacks import Fallbacks
+from coeld.swarm.models.selection import fit_together, shares, sized, small_devices
 from coeld.wire.health import Condition
 from coeld.wire.offer import Offer
 from coeld.wire.records import DeviceRecord

@@ -4,10 +4,10 @@ The entry's agent checks them before it forwards a request, which protects a coo
 The engine checks them again, because an entry on 0.5.0 does not.
 """
 
+from coeld.constraint_limits.grammar_size import check_grammar
+from coeld.constraint_limits.limits import PastLimit
+from coeld.constraint_limits.schema_size import SchemaCounter
 from coeld.errors import BadRequest
-from coeld.sizing.constraint_limits import PastLimit
-from coeld.sizing.grammar_size import check_grammar
-from coeld.sizing.schema_size import SchemaCounter
 from coeld.wire.requests import GenerationRequest, OutputFormat
 
 

@@ -1,8 +1,15 @@
 """Checks the depth and size of JSON schemas in linear time, before anything compiles them."""
 
-from coeld.sizing import constraint_limits as limits
-from coeld.sizing.regex_size import RegexCounter
-from coeld.sizing.subschemas import BRANCHES, Schema, is_merged, list_at, map_at, subschemas_of
+from coeld.constraint_limits import limits
+from coeld.constraint_limits.regex_size import RegexCounter
+from coeld.constraint_limits.subschemas import (
+    BRANCHES,
+    Schema,
+    is_merged,
+    list_at,
+    map_at,
+    subschemas_of,
+)
 from coeld.wire.nesting import values_by_depth
 
 

@@ -8,8 +8,8 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urljoin
 
-from coeld.sizing.constraint_limits import SUBSCHEMAS, Limit
-from coeld.sizing.graphs import post_order
+from coeld.constraint_limits.graphs import post_order
+from coeld.constraint_limits.limits import SUBSCHEMAS, Limit
 
 Schema = dict[str, Any]
 

@@ -2,7 +2,7 @@
 
 No device holds both versions in memory. Draining begins when no device with an older version still
 fetches the new one, and those that have it on disk have room for all of it. New requests then wait
-(coeld.swarm.update.residency), and running ones get a limited time to end. When no device has any
+(coeld.swarm.models.residency), and running ones get a limited time to end. When no device has any
 left, all switch. So an answer ends on the version that it began on, and the gap lasts as long as
 reading the weights. The swarm does not wait for a device that cannot get the new version, nor for
 any device once the old version has lost lots to a device that has switched.

@@ -14,7 +14,7 @@ from hashlib import sha256
 from msgspec import structs
 
 from coeld.ids import NodeId
-from coeld.swarm.update.replication import merged, with_revoked, with_rows
+from coeld.swarm.table.replication import merged, with_revoked, with_rows
 from coeld.wire.shared_table import RemovalRow, SharedTable, TableMessage
 
 

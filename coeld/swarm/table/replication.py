@@ -16,7 +16,7 @@ import msgspec
 from msgspec import structs
 
 from coeld.ids import NodeId
-from coeld.swarm.update import aliases
+from coeld.swarm.table import aliases
 from coeld.wire.demand import COUNTER_MAX
 from coeld.wire.shared_table import (
     TOKEN_STATES,

@@ -1,0 +1,1 @@
+"""Decides which weights a device keeps on its disk. Pure."""
