@@ -79,7 +79,7 @@ CORE = (
     "snapshot",
     "summary",
 )
-POLICIES = ("models", "storage", "table")
+POLICIES = ("swarm.models", "swarm.storage", "swarm.table")
 """These decide on other things than layouts. Like the stages, they know neither stage nor node."""
 PURE = (*CORE, *STAGES, *POLICIES, "sim")
 PURE_IN_ENGINE = ("coeld.engine.core.route_switch", "coeld.engine.model.limits")
@@ -140,8 +140,9 @@ def part(path: Path) -> str:
 
 def part_of(module: str) -> str:
     """The name directly below coeld, or below one of its GROUPS; empty for other modules."""
-    if module.startswith(f"coeld.{HEALTH_RULES}"):
-        return HEALTH_RULES
+    for package in (HEALTH_RULES, *POLICIES):
+        if module.startswith(f"coeld.{package}"):
+            return package
     top, *names = [*module.split("."), "", ""]
     return "" if top != "coeld" else names[names[0] in GROUPS]
 
