@@ -24,7 +24,7 @@ class RecallEntries(Struct, frozen=True):
 def digests(ask: GenerationRequest, *more: Message) -> Iterator[str]:
     """Yield a hash of the conversation up to each message. It omits what may differ next time:
     reasoning, ids, the marks of images, surrounding space and the order of arguments."""
-    hashed = sha256(str(ask.tenant or "").encode())
+    hashed = sha256(ask.cache_scope)
     for one in with_notes((*(ask.messages or ()), *more), ask.images):
         calls = [(call.name, call.arguments) for call in one.calls]
         hashed.update(json.dumps((one.role, one.content.strip(), calls), sort_keys=True).encode())

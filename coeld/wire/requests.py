@@ -197,8 +197,7 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     seed: int | None = None
     cache_prompt: bool = True
     tenant: int = 0
-    """This number stands for the request's API key, on every member; 0 means none. Tenants share
-    only whole pages of the prefix cache, and nothing else that is remembered of conversations."""
+    """This number stands for the request's API key, on every member; 0 means none."""
     kl_budget: float | None = None
     """The answer may lose this much by pruning and quantized transfers, in nats per token."""
     stream: bool = True
@@ -210,6 +209,12 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     ticket: Ticket = NO_TICKET
     relayed: Relayed | None = None
     """This lets another engine continue the answer: see coeld.agent.forwarding."""
+    cache_salt: str = ""
+
+    @property
+    def cache_scope(self) -> bytes:
+        """Name the client. Only requests with the same name share what is cached or recalled."""
+        return f"{self.tenant or ''}{ascii(self.cache_salt) if self.cache_salt else ''}".encode()
 
     @property
     def fills_middle(self) -> bool:

@@ -226,8 +226,7 @@ def _chunk_end(request: Request) -> int:
 
 
 def _computes_shared_page(earlier: Request, later: Request) -> bool:
-    """Return whether the earlier request is about to compute a page that the later can share.
-    Only whole pages are compared, since the wait is visible to another tenant."""
+    """Return whether the earlier request is about to compute a page that the later can share."""
     stop = (earlier.computed // PAGE_TOKENS + 1) * PAGE_TOKENS
     shares = not earlier.tag & PRIVATE and stop <= min(len(earlier.keys), later.first_output)
     return shares and earlier.keys[:stop] == later.keys[:stop]

@@ -1,6 +1,8 @@
 """Describes one request: its tokens, how far they are computed, and what that has cost."""
 
+import hashlib
 import random
+import struct
 import threading
 import zlib
 from collections.abc import Callable
@@ -15,6 +17,7 @@ from coeld.engine.core.speculation import DRAFT_GAIN_MIN, grammar_draft, prompt_
 from coeld.engine.model.batch import PRIVATE, TOKEN_BITS, Pruning, Segment
 from coeld.errors import CoeldError
 from coeld.ids import NodeId
+from coeld.sizing.context import PAGE_TOKENS
 from coeld.sizing.facts import ModelDemand
 from coeld.wire.deaths import ID_BITS, WorkItem
 from coeld.wire.fair_queue import NO_TICKET, Ticket
@@ -63,7 +66,9 @@ class Request:
     cache_prompt: bool = False
     """If this is true, the request uses the prefix cache and adds to it."""
     tenant: int = 0
-    """See GenerationRequest.tenant."""
+    """Ranks save its pages under this number; see GenerationRequest.tenant."""
+    cache_scope: bytes | None = None
+    """See GenerationRequest.cache_scope. The engine's own requests have none."""
     shared_prefixes: tuple[int, ...] = ()
     """Other prompts are likely to diverge from this one shortly before these positions."""
     eos_tokens: frozenset[int] = frozenset()
@@ -101,6 +106,8 @@ class Request:
     salt: int = 0
     """It is mixed into the tag of a request that may lose something, so that its pages serve only
     requests with the same budget and the same experts."""
+    scope_salts: tuple[int, ...] = ()
+    """These are mixed into its first keys, so that its pages serve only its own client."""
     sequence: int | None = None
     """This is its number in the pipeline, while it is open there."""
     route: object = None
@@ -185,6 +192,8 @@ class Request:
             schedule = pruning and (pruning.experts, *pruning.row_tables)
             losses = repr((self.transfer_budget, schedule, self.fuses_frames)).encode()
             self.salt = (zlib.crc32(losses) >> 2 | 1) << TOKEN_BITS
+        if self.cache_scope is not None:
+            self.scope_salts = _scope_salts(self.cache_scope, self.salt)
         if self.images:
             self.images.fuse = self.fuses_frames
         if not self.cache_prompt:
@@ -212,6 +221,8 @@ class Request:
 
     def _keys(self, tokens: list[int], first: int) -> list[int]:
         keys = [self.tag ^ self.salt | token for token in tokens]
+        for at, salt in enumerate(self.scope_salts[first : first + len(keys)]):
+            keys[at] ^= salt
         return self.images.salted(keys, first) if self.images else keys
 
     def make_private(self) -> None:
@@ -265,11 +276,19 @@ class Request:
     def _emit(self, token: int) -> FinishReason | None:
         if token in self.eos_tokens:
             return "stop"
+        self.keys += self._keys([token], len(self.tokens))
         self.tokens.append(token)
-        self.keys.append(self.tag ^ self.salt | token)
         if self.listener.token(token) or self.sampler.complete:
             return "stop"
         return "length" if self.generated >= self.tokens_max or self.sampler.repeats else None
+
+
+def _scope_salts(scope: bytes, salt: int) -> tuple[int, ...]:
+    """Derive 30 bits for each key of the first page, on which the names of all later pages depend.
+    One tag for all keys would be too short: a client could search for a `cache_salt` that gives
+    another client's tag. `salt` is hashed too, so that no KL budget can cancel a difference."""
+    bits = hashlib.shake_128(salt.to_bytes(8) + scope).digest(4 * PAGE_TOKENS)
+    return tuple(word >> 2 << TOKEN_BITS for word in struct.unpack(f"<{PAGE_TOKENS}I", bits))
 
 
 @dataclass(slots=True, eq=False)

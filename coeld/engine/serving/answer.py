@@ -156,6 +156,7 @@ def request_for(
         kl_budget=kl_budget,
         cache_prompt=ask.cache_prompt,
         tenant=ask.tenant,
+        cache_scope=ask.cache_scope,
         images=prompt.images,
         is_remote=ask.relayed is not None and ask.relayed.is_remote,
     )

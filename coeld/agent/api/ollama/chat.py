@@ -65,6 +65,7 @@ class OllamaBody(Struct, kw_only=True):
     keep_alive: float | str | None = None
     logprobs: bool = False
     top_logprobs: int = 0
+    cache_salt: str = ""
     x_coeld: dict[str, Any] | None = None
 
 
@@ -253,6 +254,8 @@ def _sampling(body: OllamaBody) -> dict[str, Any]:
     """Translate the options that affect the answer. The others say how Ollama should run."""
     found: dict[str, Any] = {"x_coeld": body.x_coeld, "think": body.think, "temperature_last": True}
     found |= shared(body.options)
+    if body.cache_salt:
+        found["cache_salt"] = body.cache_salt
     most = body.options.get("num_predict")
     found["max_tokens"] = most if most not in (0, -2) else -1
     if body.format:

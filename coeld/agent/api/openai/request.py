@@ -70,7 +70,7 @@ FORMAT_FIELDS: Final = frozenset(FormatFields.__struct_fields__)
 TOOL_FIELDS: Final = frozenset(ToolFields.__struct_fields__)
 AS_THEY_ARE: Final = (
     *("temperature", "top_p", "top_k", "min_p", "frequency_penalty", "presence_penalty"),
-    *("cache_prompt", "ignore_eos", "stop_token_ids"),
+    *("cache_prompt", "cache_salt", "ignore_eos", "stop_token_ids"),
     *("temperature_last", "skip_special_tokens"),
 )
 """The engine knows these fields by the same name."""
@@ -136,6 +136,7 @@ class OpenAiBody(FormatFields, kw_only=True):
     ignore_eos: bool = False
     skip_special_tokens: bool = True
     cache_prompt: bool = True
+    cache_salt: Annotated[str, Meta(max_length=1024)] = ""
     x_coeld: Ours = Ours()
 
 

@@ -12,11 +12,8 @@ Pages only grow: a sequence that differs from a page in the middle continues on 
 Each device has its own tree, so ranks and stages report their longest prefix and the scheduler
 takes the minimum. A token's key includes a tag. Exact requests share one, which requantized layers,
 the back end "onnxruntime" and a KL budget each change: such pages never serve an exact request.
-Uncached prompts get a private tag.
-
-A *tenant* stands for an API key. It finds another tenant's page only by all 64 keys, so neither the
-reuse nor the time or memory that it saves tells how much of a guess was right. Copies and files
-hold only full pages, and therefore need no tenant.
+Uncached prompts get a private tag. The tags of the first page also depend on the client, so clients
+share no page, copy or file.
 """
 
 import math
@@ -215,7 +212,7 @@ class KVCache:
             table = self._new_table(opened.number, opened.share, opened.guest, opened.tenant)
             for stop in range(PAGE_TOKENS, len(keys) + 1, PAGE_TOKENS):
                 wanted = keys[stop - PAGE_TOKENS : stop]
-                found = [page for page in table.next_pages(wanted) if page.keys == wanted]
+                found = [page for page in table.last.children if page.keys == wanted]
                 if not found:
                     break
                 self._pin(table, max(found, key=lambda page: page.prefix is not None))
@@ -377,7 +374,7 @@ class KVCache:
 
     def _take_cached(self, table: BlockTable, keys: list[int]) -> bool:
         with self._lock:
-            found = [(page.usable(table.share, keys), page) for page in table.next_pages(keys)]
+            found = [(page.usable(table.share, keys), page) for page in table.last.children]
             tokens, page = max(found, key=_preference, default=(0, None))
             if page is None or not tokens:
                 return False
@@ -389,7 +386,7 @@ class KVCache:
     def _page_for(self, table: BlockTable, offset: int, keys: list[int]) -> Page:
         """Return the table's last page, once that has these keys from `offset` on."""
         if offset == 0:
-            found = (page for page in table.next_pages(keys) if _agree(page.keys, keys))
+            found = (page for page in table.last.children if _agree(page.keys, keys))
             page = next(found, None) or self._new_page(
                 table, table.share.order, table.last, keys[:1]
             )
@@ -427,7 +424,7 @@ class KVCache:
         self, table: BlockTable, order: ShardOrder, parent: Page, keys: list[int]
     ) -> Page:
         page = self._map(order, parent, keys)
-        page.creator, page.tenants = table.number, {table.tenant}
+        page.creator = table.number
         parent.children.append(page)
         return page
 

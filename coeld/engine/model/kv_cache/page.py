@@ -96,8 +96,6 @@ class Page:
         self.children: list[Page] = []
         self.users: list[int] = []
         """These sequences pin it."""
-        self.tenants: set[int] = set()
-        """Each of these has sent all its keys, and may match any beginning of them."""
         self.creator = -1
         """Only this sequence may shorten it: the one that made it, until another looks it up."""
         self.mapping = sparse(fmt.bytes)
@@ -153,6 +151,7 @@ class BlockTable:
     def __init__(self, number: int, share: Share, root: Page, guest: bool, tenant: int) -> None:
         self.number, self.share, self.root, self.guest = number, share, root, guest
         self.tenant = tenant
+        """The disk cache saves its pages under this number."""
         self.pages: list[Page] = []
         self.addresses: NDArray[np.int64] = np.zeros(0, np.int64)
         self.length = 0
@@ -170,17 +169,6 @@ class BlockTable:
     @property
     def last(self) -> Page:
         return self.pages[-1] if self.pages else self.root
-
-    def next_pages(self, keys: list[int]) -> list[Page]:
-        """Return the pages that its tenant may use after its last one. The tenant first gains the
-        full pages that have exactly these keys, unless it has one: its later pages follow that."""
-        children = self.last.children
-        same = [page for page in children if page.keys == keys] if len(keys) == PAGE_TOKENS else []
-        if not any(self.tenant in page.tenants for page in same):
-            for page in same:
-                page.tenants.add(self.tenant)
-                page.creator = -1  # its keys must not change any more
-        return [page for page in children if self.tenant in page.tenants]
 
 
 def common_prefix(one: Sequence[int], other: Sequence[int]) -> int:

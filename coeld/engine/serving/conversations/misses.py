@@ -19,22 +19,22 @@ log = logging.getLogger(__name__)
 
 
 class MissLog:
-    """Compares a prompt with its tenant's recent ones, to tell a changed prompt from a longer or
+    """Compares a prompt with its client's recent ones, to tell a changed prompt from a longer or
     evicted one."""
 
     def __init__(self, text: ModelText) -> None:
         self._text = text
-        self._recent = deque[tuple[int, Sequence[int]]](maxlen=RECENT_PROMPTS)
+        self._recent = deque[tuple[bytes, Sequence[int]]](maxlen=RECENT_PROMPTS)
 
-    def add(self, tenant: int, prompt: Sequence[int]) -> None:
+    def add(self, scope: bytes, prompt: Sequence[int]) -> None:
         if len(prompt) > 2 * PAGE_TOKENS:  # any prompt would seem to continue a shorter one
-            self._recent.append((tenant, array("i", prompt)))
+            self._recent.append((scope, array("i", prompt)))
 
-    def check(self, tenant: int, prompt: Sequence[int], cached: int, messages: Messages) -> None:
+    def check(self, scope: bytes, prompt: Sequence[int], cached: int, messages: Messages) -> None:
         """Log a long prefill, unless the prompt only continues a cached one."""
         if len(prompt) - cached <= SHORT_PROMPT_TOKENS:
             return
-        own = (earlier for sender, earlier in self._recent if sender == tenant)
+        own = (earlier for sender, earlier in self._recent if sender == scope)
         matches = [(common_prefix(prompt, earlier), len(earlier)) for earlier in own]
         same, length = max(matches, default=(0, len(prompt)))
         if same > cached + PAGE_TOKENS:

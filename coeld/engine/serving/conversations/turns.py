@@ -128,8 +128,8 @@ class TurnTracker:
 
     def _on_opened(self, turn: _Turn, cached: int) -> None:
         if not turn.ask.echo:
-            self._misses.check(turn.ask.tenant, turn.prompt, cached, turn.ask.messages or ())
-        self._misses.add(turn.ask.tenant, turn.prompt)
+            self._misses.check(turn.ask.cache_scope, turn.prompt, cached, turn.ask.messages or ())
+        self._misses.add(turn.ask.cache_scope, turn.prompt)
 
     def _on_done(self, turn: _Turn) -> None:
         ask, answer = turn.ask, turn.answer
@@ -168,6 +168,7 @@ class TurnTracker:
                     self,
                     cache_prompt=True,
                     tenant=turn.ask.tenant,
+                    cache_scope=turn.ask.cache_scope,
                     kl_budget=turn.kl_budget,
                     images=prompt.images,
                     optional=True,
@@ -181,7 +182,7 @@ class TurnTracker:
         return True
 
     def done(self, request: Request, reason: FinishReason) -> None:
-        self._misses.add(request.tenant, request.prompt)
+        self._misses.add(request.cache_scope or b"", request.prompt)
         if self._prefetching is not None:
             self._prefetching.prefetched.append(request.prompt)
         self._end_prefetch()
