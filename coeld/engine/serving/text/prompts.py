@@ -56,17 +56,24 @@ def prompt_for(
     text: ModelText, ask: GenerationRequest, context: Context, files: Files | None = None
 ) -> Prompt:
     """`files` are the images, if they have been read already. Raises BadRequest, ContextTooLong."""
-    asked = context.at_most(ask.context_tokens)
+    asked, total = context.at_most(ask.context_tokens), _with_answer(ask, context)
     share = AHEAD_ANSWER_SHARE if ask.truncate_ahead else ANSWER_SHARE
-    budget = asked.tokens - min(ask.max_tokens or asked.tokens, asked.tokens // share)
+    before_reserve = total - min(ask.max_tokens or total, total // share)
+    budget = min(asked.tokens, before_reserve)
     ask, files = text.images.read(ask) if files is None else (ask, files)
     builder = _continued if ask.context else _fresh
     build = partial(builder, text, files=files, context=context, budget=budget)
     limit = context if ask.shift and (ask.truncate or ask.messages is None) else asked
-    prompt = _with_fitting_descriptions(build, ask, limit.tokens, asked.tokens - budget)
+    reserved = max(0, limit.tokens - before_reserve)
+    prompt = _with_fitting_descriptions(build, ask, limit.tokens, reserved)
     limit.room(prompt.tokens, None, "prompt" if ask.messages is None else "messages")
     images = text.images.placed(files, prompt.source, prompt.tokens) if files else None
     return prompt._replace(images=images)
+
+
+def _with_answer(ask: GenerationRequest, context: Context) -> int:
+    """Return how many tokens the prompt and the answer may have together."""
+    return (context if ask.shift else context.at_most(ask.context_tokens)).tokens
 
 
 def _with_fitting_descriptions(
@@ -170,7 +177,7 @@ def _fresh(
         fits = len(_starting_at(text, first, files, context, 0).tokens) <= budget
         cut = 0 if fits else _cut(text, first, files, context, budget)
         resumed = _starting_at(text, ask, files, context, cut)
-        if len(resumed.tokens) < context.at_most(ask.context_tokens).tokens:
+        if len(resumed.tokens) < _with_answer(ask, context):
             return resumed
     return _starting_at(text, ask, files, context, _cut(text, ask, files, context, budget))
 

@@ -273,13 +273,33 @@ def test_a_clients_own_limit_drops_old_turns_or_refuses_and_may_end_the_answer(f
         [one for n in range(30) for one in (user("Hi"), assistant("Yo"))],
     )
     ask = GenerationRequest(messages=(*talk, user("Count.")), context_tokens=128, truncate=True)
-    assert len(prompt_for(text, ask, SMALL).tokens) <= 112
+    assert len(prompt_for(text, ask, SMALL).tokens) <= 128
+    assert len(prompt_for(text, replace(ask, shift=False), SMALL).tokens) <= 112
     with pytest.raises(ContextTooLong, match="128 tokens, which the request sets"):
         prompt_for(text, replace(ask, truncate=False), SMALL)
     assert len(prompt_for(text, replace(ask, messages=(user("word " * 200),)), SMALL).tokens) > 200
     counted = " ".join(map(str, range(60)))
     assert scripted(text, ask, counted, SMALL).text == counted
     assert scripted(text, replace(ask, shift=False), counted, SMALL).reason == "length"
+
+
+@pytest.mark.parametrize("fields", [{}, {"truncate_ahead": True}, {"context": (1, 2)}])
+def test_a_chat_that_fits_the_clients_limit_is_read_whole(family, fields: dict) -> None:
+    text, talk = family("smollm2"), (user("word " * 200), assistant("Noted."), user("And?"))
+    ask = GenerationRequest(messages=talk, truncate=True, **fields)
+    whole = prompt_for(text, ask, SMALL).tokens
+    ask = replace(ask, context_tokens=len(whole))
+    assert prompt_for(text, ask, SMALL).tokens == whole
+    assert prompt_for(text, replace(ask, context_tokens=len(whole) - 1), SMALL).dropped_messages
+    assert prompt_for(text, replace(ask, shift=False), SMALL).dropped_messages
+    assert prompt_for(text, ask, Context(len(whole) + 1, "", "")).dropped_messages
+
+
+def test_an_interrupted_answer_continues_past_the_clients_limit(family) -> None:
+    talk = user("word " * 80), assistant("Noted."), user("And?"), assistant("word " * 80)
+    ask = GenerationRequest(messages=talk, truncate=True, continue_final=True, context_tokens=160)
+    prompt = prompt_for(family("smollm2"), ask, SMALL)
+    assert (len(prompt.tokens) > 160, prompt.dropped_messages) == (True, 0)
 
 
 def test_truncation_keeps_the_question_of_a_long_tool_loop(family) -> None:
