@@ -101,9 +101,11 @@ class OutputParser:
         self._source.pieces = []
         return found
 
-    def finish(self, cut: bool = False) -> Ending:
-        """Return the rest at the end of an answer. `cut` means that the model had not finished."""
+    def finish(self, cut: bool = False, rest: str = "") -> Ending:
+        """Add the `rest` of the text, and return what was held back. `cut` means that the model had
+        not finished."""
         source = self._source
+        source.text += rest
         source.over, source.cut = True, cut
         pieces = self.push("")
         if not source.text or cut or self.abandoned:

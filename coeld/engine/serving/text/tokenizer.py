@@ -5,6 +5,7 @@ therefore cut where no token spans the cut, and each chunk is processed behind t
 before, so that it is not treated as the start of a text (sentencepiece would add a space).
 """
 
+import codecs
 import re
 import secrets
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -13,7 +14,6 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import Struct, structs
 from tokenizers import Tokenizer, pre_tokenizers
-from tokenizers.decoders import DecodeStream
 
 from coeld.engine.core.sampler import Likely
 from coeld.engine.serving.text.dialects import ASSISTANT_MARKS, HARMONY, MARKS, MESSAGE, dialect_of
@@ -218,15 +218,18 @@ class ModelText:
     ) -> "Stream":
         """`before` is the plain prompt that is to be continued. A special token that `reader`
         knows, or that is part of a stop string, is never skipped."""
-        tail = whole_tail(self.tokenizer, before, len(before))
+        # Sentencepiece drops the first space of a text, but not of one that continues another.
+        behind = self._letter if self.tokenizer.decode(before[-OVERLAP_TOKENS:]) else []
 
-        def special_text(token: int) -> str:
-            spelling = self._special.get(token, "")
-            if not spelling or not skip_special_tokens or (reader and spelling in MARKS):
-                return spelling
-            return spelling if any(spelling in text for text in stop) else ""
+        def bytes_of(token: int) -> bytes:
+            nonlocal behind
+            if spelling := self._special.get(token):
+                is_read = (reader and spelling in MARKS) or any(spelling in one for one in stop)
+                return spelling.encode() if is_read or not skip_special_tokens else b""
+            data, behind = token_bytes(self.tokenizer, token, behind), self._letter
+            return data
 
-        return Stream(self.tokenizer, stop, reader, special_text, tail)
+        return Stream(bytes_of, stop, reader)
 
     def logprob(self, likely: Sequence[Likely]) -> dict[str, Any]:
         """Return the fields of a Logprob for the first token, with the others as its
@@ -330,23 +333,17 @@ class Escaper:
 
 
 class Stream:
-    """Decodes one answer token by token, and ends it at a stop string."""
+    """Decodes one answer token by token, and ends it at a stop string. Bytes that are not UTF-8
+    become U+FFFD."""
 
     def __init__(
-        self,
-        tokenizer: Tokenizer,
-        stop: Sequence[str],
-        reader: OutputParser | None,
-        special_text: Callable[[int], str],
-        before: Sequence[int] = (),
+        self, bytes_of: Callable[[int], bytes], stop: Sequence[str], reader: OutputParser | None
     ) -> None:
-        """Without a `reader`, all is text. `special_text` spells the special tokens that count.
-        `before` is what the text continues. Sentencepiece drops the first space of a text, and of
-        one that continues another there is none to drop."""
-        self._tokenizer, self._reader, self._special_text = tokenizer, reader, special_text
-        self._decode = DecodeStream(skip_special_tokens=True)
-        for token in before:
-            self._decode.step(tokenizer, token)
+        """`bytes_of` spells each token in turn. Without a `reader`, all is text."""
+        self._bytes_of, self._reader = bytes_of, reader
+        self._utf8 = codecs.getincrementaldecoder("utf-8")("replace")
+        self._decoded = ""
+        """The text of tokens that end within a character waits for the rest of it."""
         self._stop = [text for text in stop if text]
         self._held = ""
         self.stopped_by: str | None = None
@@ -354,17 +351,21 @@ class Stream:
 
     def push(self, token: int) -> tuple[list[OutputPiece], bool]:
         """Return what is now certain, and whether a stop text was completed (it is cut off)."""
-        text = self._special_text(token) or self._decode.step(self._tokenizer, token) or ""
+        text, self._decoded = self._decoded + self._utf8.decode(self._bytes_of(token)), ""
+        if self._utf8.getstate()[0]:
+            text, self._decoded = "", text
         if self._reader is None:
             return self._before_stop([OutputPiece("text", text)])
         return self._before_stop(self._reader.push(text))
 
     def finish(self, cut: bool = False) -> Ending:
         """Return what was held back, and the tool calls. `cut` means that the model had not
-        finished."""
+        finished, so a character that it had only begun is left out."""
         if self.stopped_by is not None:
             return Ending([])
-        ending = self._reader.finish(cut) if self._reader else Ending([])
+        rest = self._decoded + self._utf8.decode(b"", final=not cut)
+        reader = self._reader
+        ending = reader.finish(cut, rest) if reader else Ending([OutputPiece("text", rest)])
         found, stopped = self._before_stop(ending.pieces)
         if stopped:
             return Ending(found)

@@ -156,6 +156,31 @@ def test_an_answer_to_a_conversation_begins_without_a_space(sentences) -> None:
     assert shown(sentences, sentences.encode("a b"), []) == ("a b", False)
 
 
+BYTES = b"a", "é".encode(), "\ufffd".encode(), "🎉".encode(), b"\xe2", b"\xf0\x9f", b"\x80", b"\xff"
+
+
+@pytest.mark.parametrize("is_chat", [True, False])
+@pytest.mark.parametrize("seed", range(sized(10, 100)))
+def test_broken_characters_are_replaced_as_in_utf8(text, sentences, is_chat, seed: int) -> None:
+    data = b"".join(Random(seed).choices(BYTES, k=12))
+    letters = {byte: letter for letter, byte in tokenizing.BYTE_OF_LETTER.items()}
+    for model, spell in (text, letters.get), (sentences, "<0x{:02X}>".format):
+        found, _ = shown(model, model.ids_of(map(spell, data)), [], None if is_chat else [])
+        assert found == data.decode(errors="replace"), f"seed={seed}"
+
+
+def test_a_stray_byte_spoils_neither_its_neighbours_nor_a_stop_string(sentences) -> None:
+    tokens = sentences.ids_of(["c", "<0xC3>", "<0xA9>", "<0xE2>", "\u2581a", "<0xE2>"])
+    assert shown(sentences, tokens, []) == ("cé\ufffd a\ufffd", False)
+    assert shown(sentences, tokens, ["a\ufffd"]) == ("cé\ufffd ", True)
+
+
+def test_a_character_that_a_limit_cuts_off_is_left_out(text) -> None:
+    stream = text.stream()
+    pieces = [piece for token in text.encode("a 🎉")[:-1] for piece in stream.push(token)[0]]
+    assert written(pieces + stream.finish(cut=True).pieces) == "a "
+
+
 def test_of_text_that_is_far_too_long_only_the_beginning_is_looked_at(text) -> None:
     assert 50 < len(text.encode("the other 12 ab " * 500_000, 50)) < 2 * tokenizing.CHUNK_CHARS
 
