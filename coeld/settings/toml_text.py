@@ -97,6 +97,15 @@ def parse_toml(
     return value
 
 
+def written_values(text: str, source: str) -> dict[str, Override]:
+    """Returns the keys that a valid file sets in its sections, each with its value and line."""
+    return {
+        (key := f"{section}.{name}"): Override(value, source + _line_of(text, key))
+        for section, table in _load(text, source).items()
+        for name, value in table.items()
+    }
+
+
 def key_fields(kind: Any) -> list[structs.FieldInfo]:
     """Returns the fields of a table that a file can set."""
     return [field for field in structs.fields(kind) if field.type != IsSet]

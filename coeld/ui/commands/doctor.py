@@ -27,7 +27,8 @@ from coeld.errors import CoeldError
 from coeld.host.adapters import connected_adapters
 from coeld.host.daemon_client import get_status, post_json
 from coeld.host.places import SERVICE_SOCKET, places
-from coeld.settings.config import Config, environment_warnings, load
+from coeld.settings.config import Config, chosen_file, environment_warnings, load
+from coeld.settings.former_defaults import former_defaults
 from coeld.store.encoders import Encoders
 from coeld.store.folders import is_read_only, tree_bytes
 from coeld.store.integrity.scrub import (
@@ -128,6 +129,8 @@ def examine(arguments: argparse.Namespace) -> Iterator[Check]:
     yield from (Check("configuration", "has a likely mistake", one) for one in mistakes)
     if not mistakes:
         yield Check("configuration", "valid")
+    if file := chosen_file(arguments.config):
+        yield from (Check("suggestion", one) for one in former_defaults(file))
     try:
         if arguments.accept_links:
             yield _accept_links(socket)

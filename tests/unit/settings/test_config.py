@@ -1,5 +1,7 @@
 """The configuration: what is refused, and how it is said."""
 
+import re
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -8,6 +10,7 @@ from coeld.errors import ConfigError
 from coeld.settings.config import Config, example, load, parse
 from coeld.settings.network import Broker, broker_at, split_address
 from coeld.settings.text_files import read_text
+from coeld.settings.toml_text import nested_keys
 
 EXAMPLE = Path(__file__).parents[3] / "agent.toml.example"
 
@@ -18,6 +21,13 @@ def test_the_committed_example_is_the_one_the_code_generates() -> None:
 
 def test_the_example_and_an_empty_file_say_nothing_but_the_defaults() -> None:
     assert parse(example()) == parse("") == Config()
+
+
+def test_the_example_sets_no_key_and_each_comment_can_become_its_line() -> None:
+    assert not any(tomllib.loads(example()).values())
+    written = re.sub(r'(?m)^# (\w+ = (?:[\d.]+|true|false|"[^"]*"|\[.*\]))$', r"\1", example())
+    keys = {f"{name}.{key}" for name, table in tomllib.loads(written).items() for key in table}
+    assert keys == nested_keys(Config).keys()
 
 
 @pytest.mark.parametrize(

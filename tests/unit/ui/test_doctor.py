@@ -142,3 +142,27 @@ def test_weights_without_a_manifest_go_only_on_request(tmp_path, doctor, monkeyp
     assert ("--remove-unused" in doctor("--fix"), store.has(ref)) == (True, True)
     doctor("--remove-unused")
     assert not store.has(ref)
+
+
+def test_doctor_names_each_line_with_a_former_default_without_failing(tmp_path, capsys) -> None:
+    config = tmp_path / "a.toml"
+
+    def suggestions(*lines: str) -> list[dict[str, str]]:
+        paths = f'[device]\nstate_dir = "{tmp_path}"\nstore_dir = "{tmp_path}/store"'
+        config.write_text("\n".join([*lines, paths]))
+        main(["doctor", "--json", "--config", str(config), "--socket", "/nowhere"])
+        return [one for one in json.loads(capsys.readouterr().out) if "former" in one["found"]]
+
+    found = suggestions(
+        "memory.narrow = true",
+        "[engine]",
+        'prefix_cache_disk_mb = "2 GB"',
+        "image_pixels_max = 400_000  # as it was",
+    )
+    assert [one["found"].partition(" is a ")[0] for one in found] == [
+        f"{config}, line 1: `narrow = true`",
+        f"{config}, line 3: `prefix_cache_disk_mb = 2000`",
+        f"{config}, line 4: `image_pixels_max = 400000`",
+    ]
+    assert not any(one["advice"] for one in found)  # advice would make the command exit with 1
+    assert not suggestions("[engine]", "prefix_cache_disk_mb = 500", "# image_pixels_max = 400000")
