@@ -34,6 +34,8 @@ from coeld.wire.status_node import MemberStatus, RoutesStatus
 
 UNLOADED: Final = "the default model was unloaded: the next request opens it"
 STILL_ANSWERS: Final = "The model still answers."
+OFFLOAD_SLOWDOWN_MIN: Final = 3
+"""Offloading impairs the swarm if a token takes at least this many times as long for it."""
 
 
 def decide(status: DaemonStatus, now: float) -> Verdict:
@@ -161,10 +163,26 @@ def _impairments(status: DaemonStatus, now: float) -> Iterator[Verdict]:
             f"Memory is short, so parts of {status.model_name} run in 4 bits: answers are worse."
         )
         yield Verdict("degraded", summary, _more_memory(status), "coeld invite")
+    if status.node.routes.offload_slowdown >= OFFLOAD_SLOWDOWN_MIN:
+        yield _slow_offloading(status)
     avoided = {*status.engine.avoided, *(row.node for row in status.health)}
     if slow := [one for one in present(status) if one.node in avoided]:
         summary = f"Requests avoid {names_text(slow)} for now, after slow or failed replies."
         yield Verdict("degraded", summary, "If this lasts, check the load and the network there.")
+
+
+def _slow_offloading(status: DaemonStatus) -> Verdict:
+    summary = (
+        f"Memory is short, so parts of {status.model_name} are read from disk: answers are slow."
+    )
+    advice = ["A faster disk would help."]
+    is_forbidden = any(one.requantize_off for one in present(status))
+    if is_forbidden and (model := status.node.model) and model.requantized_lot_bytes:
+        advice.append(
+            "For faster but worse answers, install the model with `--bits 4`, or allow "
+            "requantizing with `narrow = true` under [memory] on every device."
+        )
+    return Verdict("degraded", summary, " ".join([*advice, _more_memory(status)]), "coeld invite")
 
 
 def _own_failure(status: DaemonStatus) -> Verdict | None:

@@ -37,7 +37,7 @@ class DeviceSettings(Struct, frozen=True):
     disk_mb: Megabytes = 0
     """Megabytes (10^6 bytes) that the store may use. Above that, copies of weights that other
     devices serve are deleted, but never weights that this device needs or that no other serves. 0 =
-    only disk_free_mb applies, and nothing is deleted."""
+    only disk_free_mb applies, and such copies are deleted only to store an alias's fallback."""
 
     def __post_init__(self) -> None:
         structs.force_setattr(self, "name", plain_name(self.name))
@@ -59,8 +59,8 @@ class MemorySettings(Struct, frozen=True):
     """While the swarm lacks memory for the model, this device keeps its most used experts in memory
     and reads the others from the store when they are chosen: answers are the same, but slower.
     false = serve only what fits in memory."""
-    narrow: bool = True
-    """While the swarm lacks memory for all 8-bit experts, and its disks are too slow to offload
-    them, it requantizes as many layers as it must to 4 bits: answers get worse, and their usage and
-    `coeld status` say how many experts are affected. false = never requantize: offload however slow
-    that is, or else refuse; one device with the model that sets this decides for all."""
+    narrow: bool = False
+    """true = while the swarm lacks memory for all 8-bit experts, and its disks are too slow to
+    offload them, it requantizes as many layers as it must to 4 bits: answers get worse, and their
+    usage and `coeld status` say how many experts are affected. That needs true on every device with
+    the model. false = offload however slow that is, or else refuse."""

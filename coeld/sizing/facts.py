@@ -474,9 +474,9 @@ class NodeConfig:
     requests_per_stage: bool = False
     """That limit applies to each stage of its route."""
 
-    requantize: bool = True
-    """Hold layers in fewer bits than stored where the swarm lacks memory for the model, unless one
-    device with the model turns this off."""
+    requantize: bool = False
+    """Hold layers in fewer bits than stored where the swarm lacks memory for the model, if every
+    device with the model allows it."""
 
     idle_s: float = 0.0
     """The device stops wanting a model after so long without a request; 0 means never."""

@@ -260,6 +260,7 @@ def _placed(state: Placement, swarm: Swarm) -> RoutesStatus:
     if alone and len(layout.holders) == 1:
         alone |= layout.holders
     is_measured = any(offer.model.workload for offer in swarm.records.values())
+    predicted = predict(swarm, layout, route)
     return RoutesStatus(
         total=total,
         missing_bytes=missing_bytes,
@@ -279,4 +280,5 @@ def _placed(state: Placement, swarm: Swarm) -> RoutesStatus:
         next=summary(swarm, following, ()) if following else "",
         tuned_for=WorkloadStatus(*layout.workload),
         workload=WorkloadStatus(*swarm.workload) if is_measured else None,
+        offload_slowdown=round(predicted.offload_slowdown, 1) if predicted else 1.0,
     )

@@ -26,6 +26,8 @@ class Prediction(NamedTuple):
     prefill_tokens_per_s: float
     cache_tokens: int | None = None
     """A request must not be longer, if the layout's context length does not apply there."""
+    offload_slowdown: float = 1.0
+    """A token takes this many times as long as it would with all experts in memory."""
 
 
 def route_of(swarm: Swarm, layout: Layout, absent: Collection[NodeId]) -> tuple[StageBlocks, ...]:
@@ -48,8 +50,11 @@ def predict(
     offloading = layout.offloading or (bool(swarm.gone(layout)) and not layout.requantized)
     fleet = fleet_of(swarm.demand, [swarm.records[n] for n in nodes])
     model = CostModel(fleet, offloading, context_tokens)
-    prompt_ns = model.prompt_ns(route, me, PROMPT_TOKENS)
-    return Prediction(sum(model.token(route, me)) // 1000, PROMPT_TOKENS * 1e9 / max(1, prompt_ns))
+    prompt_ns, token_ns = model.prompt_ns(route, me, PROMPT_TOKENS), sum(model.token(route, me))
+    in_memory = CostModel(fleet, False, context_tokens) if offloading else model
+    slowdown = token_ns / max(1, sum(in_memory.token(route, me)))
+    prefill_tokens_per_s = PROMPT_TOKENS * 1e9 / max(1, prompt_ns)
+    return Prediction(token_ns // 1000, prefill_tokens_per_s, offload_slowdown=slowdown)
 
 
 def summary(

@@ -179,6 +179,8 @@ class RoutesStatus(Struct, kw_only=True):
     """The layout was chosen for this workload."""
     workload: WorkloadStatus | None = None
     """This is the swarm's present workload; None means that none has been measured."""
+    offload_slowdown: float = 1.0
+    """Reading experts from disk is predicted to make a token take this many times as long."""
 
 
 class ScheduleStatus(Struct):

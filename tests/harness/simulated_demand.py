@@ -58,11 +58,12 @@ class DemandWorld(World):
         *models: ModelDemand,
         idle_s: float = 0.0,
         alias: str = "",
+        requantize: bool = False,
     ) -> None:
         """With `alias`, all devices have that as their default, with the models as its targets."""
         self.alias = alias
         specs = [Spec(mb * 1_000_000) for mb in budgets_mb]
-        super().__init__(seed, specs, config=NodeConfig(idle_s=idle_s))
+        super().__init__(seed, specs, config=NodeConfig(idle_s=idle_s, requantize=requantize))
         self.introductions = len(budgets_mb) - 1
         self.demands = {demand.name: demand for demand in models}
         self.held: dict[str, dict[int, Held]] = {id: {} for id in self.devices}

@@ -231,6 +231,14 @@ SITUATIONS = {
     "old version": ({"bus.older": [ATTIC]}, "degraded: The version of coeld on attic is older", ""),
     "store unmounted": ({"agent.store_trouble": "gone"}, "degraded: The model store", ""),
     "requantized": ({"node.routes.narrow": 8}, "degraded: Memory is short", "coeld invite"),
+    "slow offloading": (
+        {
+            "node.routes.offload_slowdown": 3.0,
+            "node.members": [KITCHEN | {"stays_wide": True}, ATTIC, GARAGE],
+        },
+        "degraded: Memory is short, so parts of",
+        "coeld invite",
+    ),
     "damaged elsewhere": (
         {"node.members": [KITCHEN | {"failing": True}, ATTIC, GARAGE]},
         "degraded: Some weights cannot be loaded on kitchen.",

@@ -34,7 +34,8 @@ def test_the_default_is_open_and_another_opens_beside_it() -> None:
 
 def test_a_device_that_opens_the_model_later_is_waited_for_and_no_longer() -> None:
     """The first could hold it alone in fewer bits."""
-    world = DemandWorld(1, ONE_FITS, A, replace(B, requantized_lot_bytes=B.lot_bytes // 2))
+    shrinking = replace(B, requantized_lot_bytes=B.lot_bytes // 2)
+    world = DemandWorld(1, ONE_FITS, A, shrinking, requantize=True)
     world.open_s[world.all[1].id] = 4.0
     request = world.ask("b")
     world.run(30)

@@ -9,6 +9,7 @@ import pytest
 
 from coeld.swarm.deployment.fleet import Fleet, FleetDevice, FleetLink
 from coeld.swarm.deployment.planner import predicted_winner
+from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim import checkers
 from coeld.swarm.sim.device import Spec
 from coeld.swarm.sim.world import MODEL
@@ -73,7 +74,8 @@ def test_a_tight_swarm_covers_the_model_through_a_loss_and_a_return(seed, requan
         if requantizes
         else demand.bytes_of(demand.all_lots) // 3
     )
-    world = World(seed, [Spec(demand.trunk_bytes + room + 24 * 10**6)] * 4, demand)
+    specs = [Spec(demand.trunk_bytes + room + 24 * 10**6)] * 4
+    world = World(seed, specs, demand, NodeConfig(requantize=True))
     world.watchers.append(checkers.safety)
     victim = world.device(seed % 4)
     for event in world.start_all, lambda: world.crash(victim), lambda: world.start(victim):

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from coeld.diagnosis.verdict import OFFLOAD_SLOWDOWN_MIN
 from coeld.sizing.lot_sets import LotForm
 from coeld.swarm.deployment.triggers import GRACE_S
 from coeld.swarm.events import LoadFailed, MissesMeasured
@@ -72,9 +73,19 @@ def test_experts_are_requantized_only_where_the_disk_is_too_slow(
     assert bool(world.layout.requantized) != offloads
 
 
+@pytest.mark.parametrize(("disk", "is_slow"), [(SSD, False), (SD_CARD, True)])
+def test_by_default_a_slow_disk_is_reported_and_nothing_is_requantized(disk, is_slow) -> None:
+    world = settled(0, [spec(4.5, disk)] * 2)
+    assert offloading(world)
+    assert not world.layout.requantized
+    for index in range(2):
+        slowdown = world.device(index).node.status().routes.offload_slowdown
+        assert (slowdown >= OFFLOAD_SLOWDOWN_MIN) == is_slow
+
+
 @pytest.mark.parametrize("seed", seeds(range(2)))
 def test_a_measured_miss_rate_changes_the_layout_once_and_its_noise_never(seed: int) -> None:
-    world, rng = settled(seed, [spec(4.5, DISK)] * 2), Random(seed)
+    world, rng = settled(seed, [spec(4.5, DISK)] * 2, NodeConfig(requantize=True)), Random(seed)
 
     def measure(exponent: float) -> int:
         before = world.layout.generation

@@ -24,13 +24,14 @@ DEMAND = replace(
     requantize_order=(6, 5, 7, 4, 8, 3, 9, 2, 10, 1, 11, 0),
 )
 LAYER = DEMAND.experts * DEMAND.lot_bytes
+ALLOWED = NodeConfig(requantize=True)
 
 
 def budget(layers: float) -> int:
     return DEMAND.trunk_bytes + int(layers * LAYER)
 
 
-def settled(seed: int, layers: list[float], config: NodeConfig | None = None) -> World:
+def settled(seed: int, layers: list[float], config: NodeConfig = ALLOWED) -> World:
     """Devices with room for so many layers as they are stored."""
     world = World(seed, [Spec(budget(room)) for room in layers], DEMAND, config=config)
     world.watchers.append(checkers.safety)
@@ -74,8 +75,8 @@ def test_no_layer_is_requantized_that_need_not_be(seed: int) -> None:
         assert any(size > rooms[node] for node, size in sizes.items()), f"{seed=}, {layer=}"
 
 
-def test_a_swarm_that_forbids_it_is_told_what_is_missing() -> None:
-    world = settled(0, [4.5, 4.5], NodeConfig(requantize=False))
+def test_a_swarm_with_default_settings_is_told_what_is_missing() -> None:
+    world = settled(0, [4.5, 4.5], NodeConfig())
     assert world.device(0).table.missing_bytes == 3 * LAYER
 
 

@@ -111,7 +111,7 @@ def test_a_swarm_whose_layers_are_requantized_goes_over_as_well(seed: int) -> No
     rng = Random(seed)
     old, new = REQUANTIZABLE
     specs = [Spec(old.trunk_bytes + rng.randint(24, 30) * old.lot_bytes) for _ in range(3)]
-    world = World(seed, specs, old)
+    world = World(seed, specs, old, NodeConfig(requantize=True))
     world.watchers.append(checkers.safety)
     world.start_all()
     world.run(8)
@@ -183,7 +183,8 @@ def test_who_opens_the_new_version_sooner_waits_for_the_rest_and_misses_no_memor
 def test_nobody_requantizes_layers_while_a_device_still_opens_the_new_version() -> None:
     """Who has waited for it is answered with all of its bits."""
     old, new = REQUANTIZABLE
-    world = World(1, [Spec(old.trunk_bytes + 40 * old.lot_bytes)] * 3, old)
+    specs = [Spec(old.trunk_bytes + 40 * old.lot_bytes)] * 3
+    world = World(1, specs, old, NodeConfig(requantize=True))
     world.device(2).open_s = 6
     requantized = []
     world.watchers.append(

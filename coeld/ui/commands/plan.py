@@ -29,6 +29,7 @@ from coeld.planning.fit import (
 from coeld.planning.fleet import LINKS, Machine, link_name, read_fleet, swarm_machines
 from coeld.planning.forecast import Workload, choose_width, forecast
 from coeld.planning.shape import ShapeFile, find_demand
+from coeld.settings.config import Config, load
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.kv_bits import chosen_kv_bits
 from coeld.ui.arguments import add_kv_bits_option, integer_in_range, store_of
@@ -181,7 +182,7 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"Searching layouts for {len(machines)} devices ...", file=sys.stderr)
     name, context = arguments.model or _running(status), arguments.context_tokens
     found, shape, bits, quant, entry = _subject(name, arguments, machines)
-    if status and any(member.requantize_off for member in status.node.members):
+    if not _may_requantize(status, arguments.config):
         found = replace(found, requantized_lot_bytes=0)
     found = replace(found, kv_bits=chosen_kv_bits(arguments.kv_bits, found.kv_bits))
     spans = status is None or status.agent.spans
@@ -210,6 +211,17 @@ def run(arguments: argparse.Namespace) -> int:
         tables = arguments.verbose or not sys.stdout.isatty()
         show(plan, shape, bits, quant, needed, smaller, tables)
     return 0 if plan.fits else 3
+
+
+def _may_requantize(status: DaemonStatus | None, config: Path | None) -> bool:
+    """Devices that do not run yet are assumed to get this device's settings."""
+    if status:
+        return not any(member.requantize_off for member in status.node.members)
+    try:
+        return load(config).memory.narrow
+    except ConfigError as error:
+        print(f"warning: the plan assumes the default settings. {error}", file=sys.stderr)
+        return Config().memory.narrow
 
 
 def _warn_of_budgets(machines: Sequence[Machine]) -> None:

@@ -122,8 +122,8 @@ def _requantizing(plan: Forecast) -> list[str]:
     if not (is_short and plan.demand.requantized_lot_bytes):
         return []
     return [
-        "The other devices may then requantize experts to 4 bits and read the prompt again, unless "
-        "memory.narrow is false."
+        "The other devices may then requantize experts to 4 bits and read the prompt again, "
+        "because memory.narrow is true."
     ]
 
 

@@ -418,7 +418,10 @@ def test_what_fits_only_with_requantized_layers_says_how_many(tmp_path, capsys) 
     assert mb * 10**6 < room + 0.3 * layer, "else all of it fits"
     fleet.write_text(f'[[device]]\nprofile = "{PI5}"\nbudget_mb = {mb}\noffload = false\n')
     words = ["plan", "--model", str(path), "--devices", str(fleet), "--bits", "8"]
-    assert main([*words, "--context-tokens", "64"]) == 0
+    assert main([*words, "--context-tokens", "64"]) == 3
+    assert "Does not fit" in capsys.readouterr().out
+    (config := tmp_path / "agent.toml").write_text("[memory]\nnarrow = true")
+    assert main([*words, "--context-tokens", "64", "--config", str(config)]) == 0
     assert "Fits with 8 of 32 experts in 4 bits" in capsys.readouterr().out
 
 
