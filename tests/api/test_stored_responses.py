@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from typing import Any
 
 import httpx
@@ -19,16 +20,18 @@ pytestmark = pytest.mark.swarm
 
 @pytest.fixture(scope="module")
 def pair(tiny_store, tmp_path_factory) -> Iterator[tuple[Device, Device]]:
-    """The second has a port, and a key from before it joined."""
-    folder, (mqtt, port), key = tmp_path_factory.mktemp("pair"), free_ports(2), new_key()
+    """The second has a key from before it joined."""
+    folder, (mqtt, *ports), key = tmp_path_factory.mktemp("pair"), free_ports(3), new_key()
     with running(alone := Device(folder / "b", tiny_store.root)):
         alone.wait(bool)
         local_key = alone.request("POST", "/keys", {"add": "local"})[1]["key"]
     network, swarm = {"host": "localhost"}, {"neighbours": [f"127.0.0.1:{mqtt}"]}
-    a = Device(folder / "a", tiny_store.root, network=network | {"mqtt_port": mqtt})
-    b = Device(folder / "b", tiny_store.root, network=network, swarm=swarm, api={"tcp_port": port})
-    b.url, b.local_key = f"http://127.0.0.1:{port}", local_key
-    for one in a, b:
+    api_a, api_b = ({"tcp_port": port} for port in ports)
+    a = Device(folder / "a", tiny_store.root, network=network | {"mqtt_port": mqtt}, api=api_a)
+    b = Device(folder / "b", tiny_store.root, network=network, swarm=swarm, api=api_b)
+    b.local_key = local_key
+    for one, port in zip((a, b), ports, strict=True):
+        one.url = f"http://127.0.0.1:{port}"
         (one.folder / "state").mkdir(mode=0o700, exist_ok=True)
         swarm_key.write(one.folder / "state", key)
     with running(a, b, command=DAEMON):
@@ -73,16 +76,32 @@ def test_a_response_is_read_and_deleted_at_another_member(pair) -> None:
         assert error["code"] == "previous_response_not_found"
 
 
-def test_a_key_reads_only_the_responses_of_members_that_accept_it(pair) -> None:
+def test_a_response_exists_only_for_the_key_that_has_asked_for_it(pair) -> None:
     a, b = pair
-    shared, ident = b.request("POST", "/keys", {"add": "all"})[1]["key"], respond(a)["id"]
-    body = {"input": "And?", "max_output_tokens": 1, "previous_response_id": ident}
-    for key, codes in (b.local_key, [400, 404, 404]), (shared, [200, 200, 200]):
-        options = {"base_url": b.url, "headers": {"x-api-key": key}, "timeout": 60}
-        with httpx.Client(trust_env=False, **options) as client:
-            replies = [client.post("/v1/responses", json=body)]
-            replies += [client.request(how, f"/v1/responses/{ident}") for how in ("GET", "DELETE")]
-        assert [reply.status_code for reply in replies] == codes
+    keys = [b.request("POST", "/keys", {"add": name})[1]["key"] for name in ("one", "other")]
+    clients = [(b, b.local_key), *product(pair, [*keys, None])]
+
+    def call(device: Device, key: str | None, method: str, path: str = "", **body: Any) -> Any:
+        options = {"base_url": device.url, "headers": {"x-api-key": key} if key else {}}
+        body = {"input": "Go on.", "max_output_tokens": 3, "temperature": 0} | body
+        with httpx.Client(trust_env=False, timeout=60, **options) as client:
+            json = body if method == "POST" else None
+            return client.request(method, f"/v1/responses{path}", json=json)
+
+    for holder, owner in (b, b.local_key), (a, keys[0]), (b, None):
+        stored = call(holder, owner, "POST").json()
+        item = [{"type": "item_reference", "id": stored["output"][0]["id"]}]
+        for device, key in sorted(clients, key=lambda client: client[1] == owner):
+            replies = [
+                call(device, key, "POST", previous_response_id=stored["id"]),
+                call(device, key, "POST", input=item),
+                call(device, key, "GET", f"/{stored['id']}"),
+            ]
+            if key != owner:
+                replies.append(call(device, key, "DELETE", f"/{stored['id']}"))
+            codes = [200] * 3 if key == owner else [400, 400, 404, 404]
+            assert [reply.status_code for reply in replies] == codes
+        assert call(b, owner, "DELETE", f"/{stored['id']}").status_code == 200
 
 
 def test_a_lone_device_gives_no_response_to_whoever_reaches_its_port_for_weights() -> None:

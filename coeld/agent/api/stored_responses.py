@@ -1,8 +1,8 @@
 """Lets any member continue, read or delete a response that a running member has stored.
 
 A response's id ends with the id of the device that has it. Other members ask that device each time
-and keep no copy, so a deleted response is gone everywhere. The device answers only for callers with
-a key that it accepts itself, and for members' local users, who need none.
+and keep no copy, so a deleted response is gone everywhere. A response belongs to the API key of its
+request. For any other key it does not exist, and requests without a key count as one client.
 """
 
 import asyncio
@@ -66,8 +66,9 @@ class StoredResponses:
     async def _exchange(self, body: bytes, context: RequestContext) -> Responses:
         fields, fetched = await parse_body(len(body), json_object, body), Excerpt()
         previous, items = await parse_body(len(body), references, fields)
+        own = self._conversations.of(context.tenant)
         if not (previous or items):  # nothing stored is read
-            return await parse_body(len(body), Responses, self._conversations, fields)
+            return await parse_body(len(body), Responses, own, fields)
         queries = defaultdict[str, ExcerptQuery](lambda: ExcerptQuery(self._me, context.tenant))
         if previous:
             queries[self._holder(previous)].conversation = previous
@@ -76,7 +77,7 @@ class StoredResponses:
         for peer in [*self._peers()] if queries else ():
             if query := queries.get(str(peer.node)):
                 fetched.add(await self._fetch(peer, query, context, fetched.size_bytes))
-        return Responses(self._conversations, fields, fetched)
+        return Responses(own, fields, fetched)
 
     async def _response(self, request: Request) -> Response:
         ident, context = request.path_params["id"], context_of(request)
@@ -86,7 +87,7 @@ class StoredResponses:
         peer = next((one for one in self._peers() if one.node == self._holder(ident)), None)
         found = await self._fetch(peer, query, context) if peer else self._excerpt(query)
         if found.response is None:
-            why = "the device that gave a response keeps it, until it stops or needs room"
+            why = "a device keeps a response for the same API key, until it stops or needs room"
             raise HTTPException(404, f"this response is not stored here or on a member: {why}")
         if query.delete:
             return JSONResponse({"id": ident, "object": "response", "deleted": True})
@@ -133,11 +134,11 @@ class StoredResponses:
             return Response(status_code=503 if isinstance(exc, Unavailable) else 400)
         if all(peer.node != query.sender for peer in self._peers()):
             return Response(status_code=403)  # which also closes this route on a lone device
-        may_read = not query.tenant or self._keys.has_tenant(query.tenant)
+        may_read = query.tenant in self._keys.tenants
         return Response(msgspec.json.encode(self._excerpt(query) if may_read else Excerpt()))
 
     def _excerpt(self, query: ExcerptQuery) -> Excerpt:
-        stored = self._conversations
+        stored = self._conversations.of(query.tenant)
         found = Excerpt(response=stored.response(query.response))
         found.items = {ident: item for ident in query.items if (item := stored.item(ident))}
         if stored.response(query.conversation):

@@ -1,11 +1,11 @@
 """Keeps recent responses of /v1/responses in memory, with their conversations. Pure.
 
 The turns of a conversation repeat its earlier messages, its instructions and its tools. Each of
-these is stored once, under its hash, for as long as any response refers to it.
+these is stored once for each tenant, under its hash, for as long as any response refers to it.
 """
 
 import hashlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -38,6 +38,23 @@ class _Stored(NamedTuple):
     messages: list[_Entry]
 
 
+@dataclass(slots=True)
+class _Memory:
+    """Holds the responses of all tenants, by their tenant and id."""
+
+    responses: dict[tuple[int, str], _Stored] = field(default_factory=dict)
+    entries: dict[bytes, _Entry] = field(default_factory=dict)
+    size_bytes: int = 0
+
+    def delete(self, name: tuple[int, str]) -> None:
+        stored = self.responses.pop(name)
+        for entry in stored.fields + stored.messages:
+            entry.references -= 1
+            self.size_bytes -= REFERENCE_BYTES
+            if not entry.references:
+                self.size_bytes -= self.entries.pop(entry.digest).size_bytes
+
+
 class Excerpt(msgspec.Struct):
     """Holds what one request needs of other members' stores."""
 
@@ -57,59 +74,61 @@ def is_reference(item: Json) -> bool:
 
 
 class Conversations:
-    """Stores each response and the conversation up to its end. The oldest are evicted first."""
+    """Stores each response of one tenant, and the conversation up to its end. The oldest of all
+    tenants are evicted first."""
 
-    def __init__(self, device: str = "") -> None:
+    def __init__(self, device: str = "", tenant: int = 0, memory: _Memory | None = None) -> None:
         self.device = device
         """The ids of its responses end with this."""
-        self._responses: dict[str, _Stored] = {}
-        self._entries: dict[bytes, _Entry] = {}
-        self.size_bytes = 0
+        self._tenant, self._memory = tenant, memory or _Memory()
+
+    def of(self, tenant: int) -> "Conversations":
+        """Return the conversations of another tenant, which share the limit with these."""
+        return Conversations(self.device, tenant, self._memory)
+
+    @property
+    def size_bytes(self) -> int:
+        return self._memory.size_bytes
 
     def keep(self, response: Json, messages: list[Json]) -> bool:
         """Store a response. Returns False, and evicts nothing, if it exceeds the limit alone."""
         own = dict(response)
         repeated = {name: own.pop(name) for name in REPEATED_FIELDS}
         stored = _Stored([*map(self._share, (own, repeated))], [*map(self._share, messages)])
-        self._responses[response["id"]] = stored
+        self._memory.responses[self._tenant, response["id"]] = stored
         entries = stored.fields + stored.messages
         if sum(entry.size_bytes + REFERENCE_BYTES for entry in entries) > STORED_BYTES_MAX:
             self.delete(response["id"])
             return False
         while self.size_bytes > STORED_BYTES_MAX:
-            self.delete(next(iter(self._responses)))
+            self._memory.delete(next(iter(self._memory.responses)))
         return True
 
     def response(self, ident: str) -> Json | None:
-        if (stored := self._responses.get(ident)) is None:
+        if (stored := self._stored(ident)) is None:
             return None
         return {name: value for entry in stored.fields for name, value in entry.value.items()}
 
     def delete(self, ident: str) -> None:
         """Remove a stored response. Those that continue it keep their whole conversations."""
-        stored = self._responses.pop(ident)
-        for entry in stored.fields + stored.messages:
-            entry.references -= 1
-            self.size_bytes -= REFERENCE_BYTES
-            if not entry.references:
-                self.size_bytes -= self._entries.pop(entry.digest).size_bytes
+        self._memory.delete((self._tenant, ident))
 
     def before(self, ident: str | None) -> list[Json]:
         """Return the conversation that ended with the response `ident`. Raises BadRequest."""
         if ident is None:
             return []
-        if ident not in self._responses:
+        if (stored := self._stored(ident)) is None:
             raise BadRequest(
                 f"The response {ident!r} is not known here or on a running member: send the whole "
                 "conversation as input.",
                 "previous_response_id",
                 "previous_response_not_found",
             )
-        return [entry.value for entry in self._responses[ident].messages]
+        return [entry.value for entry in stored.messages]
 
     def bytes_before(self, ident: str | None) -> int:
         """Return the size of what `before` returns."""
-        stored = self._responses.get(ident or "")
+        stored = self._stored(ident or "")
         return sum(entry.size_bytes for entry in stored.messages) if stored else 0
 
     def resolve(self, items: list[Json], fetched: Excerpt) -> tuple[list[Json], int]:
@@ -134,14 +153,17 @@ class Conversations:
         output: list[Json] = stored["output"] if stored else []
         return next((found for found in output if found["id"] == ident), None)
 
+    def _stored(self, ident: str) -> _Stored | None:
+        return self._memory.responses.get((self._tenant, ident))
+
     def _share(self, value: Json) -> _Entry:
-        encoded = msgspec.json.encode(value)
-        digest = hashlib.sha256(encoded).digest()
-        if (entry := self._entries.get(digest)) is None:
-            entry = self._entries[digest] = _Entry(value, digest, _size_bytes(value, encoded))
-            self.size_bytes += entry.size_bytes
+        memory, encoded = self._memory, msgspec.json.encode(value)
+        digest = hashlib.sha256(encoded).digest() + str(self._tenant).encode()
+        if (entry := memory.entries.get(digest)) is None:
+            entry = memory.entries[digest] = _Entry(value, digest, _size_bytes(value, encoded))
+            memory.size_bytes += entry.size_bytes
         entry.references += 1
-        self.size_bytes += REFERENCE_BYTES
+        memory.size_bytes += REFERENCE_BYTES
         return entry
 
 

@@ -26,7 +26,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coeld.agent.api.failures import for_path, plain
-from coeld.agent.api.server.keys import Keys, tenant_of
+from coeld.agent.api.server.keys import Keys
 from coeld.agent.api.server.nearby import is_nearby
 from coeld.agent.api.server.sockets import Caller, caller_of, unmapped
 
@@ -91,7 +91,7 @@ class Gate:
         if not self._manages(scope, headers):
             scope = {**scope, RESTRICTED: True}
         if key := next(filter(self._keys.opens, _keys_in(headers)), None):
-            scope = {**scope, TENANT: tenant_of(key)}
+            scope = {**scope, TENANT: self._keys.tenant_of(key)}
         if refusal:
             await refusal(scope, receive, send)
         elif asked:

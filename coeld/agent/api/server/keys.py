@@ -109,9 +109,19 @@ class Keys:
     def owns(self, key: str) -> bool:
         return self._holds(KeyRight.OWNER + _hash(key))
 
-    def has_tenant(self, tenant: int) -> bool:
-        """Return whether a valid key has this `tenant_of`."""
-        return any(_tenant(kept.rpartition(":")[2]) == tenant for _, kept in self._valid())
+    def tenant_of(self, key: str) -> int:
+        """Return `GenerationRequest.tenant` for a valid key."""
+        digest = _hash(key)
+        for name, stored in self._replica.local_keys.items():
+            if stored.endswith(digest):
+                return _tenant(local_key_row(name, stored).hash)
+        return _tenant(digest)
+
+    @property
+    def tenants(self) -> frozenset[int]:
+        """Return the tenants of all keys that any member accepts, and that of keyless requests."""
+        rows = *self._local_rows(), *valid_keys(self._replica.table)
+        return frozenset((0, *(_tenant(row.hash) for row in rows)))
 
     def _add(self, row: ApiKeyRow) -> bool:
         """Save a key, and return whether it is the swarm's. Raises BadRequest, OSError."""
@@ -165,13 +175,10 @@ def _saving() -> Iterator[None]:
         ) from exc
 
 
-def tenant_of(key: str) -> int:
-    """Return `GenerationRequest.tenant` for a valid key."""
-    return _tenant(_hash(key))
-
-
-def _tenant(digest: str) -> int:
-    return int(digest, 16) >> 193 | 1
+def _tenant(row_hash: str) -> int:
+    """Derive 62 bits from the hash in a key's row, so that every member knows whose pages it saves.
+    Nobody can choose a key, so two of them practically never agree."""
+    return int(row_hash.rpartition(":")[2], 16) >> 193 | 1
 
 
 def _hash(key: str) -> str:

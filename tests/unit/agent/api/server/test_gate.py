@@ -16,7 +16,7 @@ from coeld.agent.api.server.gate import (
     Gate,
     origin_pattern,
 )
-from coeld.agent.api.server.keys import KeyRight, Keys, tenant_of
+from coeld.agent.api.server.keys import KeyRight, Keys
 from coeld.agent.shared_state.replica import Replica
 
 LOCAL, REMOTE = "127.0.0.1", "192.168.1.7"
@@ -75,7 +75,8 @@ def test_a_key_passes_in_each_form_until_it_is_removed(app, monkeypatch) -> None
         {"authorization": "Bearer other", "x_api_key": key},
         *({"authorization": f"Basic {each}"} for each in basic),
     ]
-    assert {app.ask(REMOTE, **form).json()[TENANT] for form in forms} == {tenant_of(key)}
+    tenants = {app.ask(REMOTE, **form).json()[TENANT] for form in forms}
+    assert tenants == {app.keys.tenant_of(key)} == app.keys.tenants - {0}
     asyncio.run(app.keys.remove("ASK"))
     assert {refusal(app.ask(REMOTE, **form)) for form in forms} == {(401, "invalid_api_key")}
 
