@@ -15,10 +15,11 @@ class RecallEntries(Struct, frozen=True):
     conversation."""
 
     dates_s: dict[str, float] = {}
+    """Only releases up to 0.6.0 send and use these."""
     spellings: dict[str, tuple[str, ...]] = {}
 
     def __bool__(self) -> bool:
-        return bool(self.dates_s or self.spellings)
+        return bool(self.spellings)
 
 
 def digests(ask: GenerationRequest, *more: Message) -> Iterator[str]:

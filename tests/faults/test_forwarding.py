@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import socket
-import time
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -16,7 +15,6 @@ import pytest
 from coeld.engine.serving.conversations.recall import Recall
 from coeld.store.store import Store
 from coeld.ui.cli import main
-from coeld.wire.conversations import digests
 from coeld.wire.requests import GenerationRequest, Message
 from lab.daemons import driver
 from lab.daemons.driver import Device, UnixConnection
@@ -117,8 +115,6 @@ def test_the_next_turn_is_cached_at_any_member(trio) -> None:
         cached_tokens = usage["prompt_tokens_details"]["cached_tokens"]
         assert not turn or cached_tokens > 0.9 * usage["prompt_tokens"]
         messages += [{"role": "assistant", "content": "Yes"}, {"role": "user", "content": "On"}]
-    for device in trio.devices:  # all learn the dates of chats, and save the first at once
-        until(lambda folder=device.folder / CONVERSATIONS: [*folder.glob("*.json")])
 
 
 def test_three_chats_at_one_address_outlive_a_device(trio) -> None:
@@ -126,13 +122,13 @@ def test_three_chats_at_one_address_outlive_a_device(trio) -> None:
 
 
 @pytest.mark.slow
-def test_a_member_that_returns_learns_the_dates_of_conversations(trio, dated_store) -> None:
-    """One device has saved a chat of yesterday. All others must then give it the same date."""
+def test_a_member_that_returns_shares_the_spellings_that_it_has_saved(trio, dated_store) -> None:
     question, saver = Message(role="user", content="What day is it?"), trio.devices[2]
     name = f"{CONVERSATIONS}/{dated_store.manifest('tiny').hash}.json"
     saver.kill()
     recall = Recall(saver.folder / name)
-    recall.keep_date(*digests(GenerationRequest(messages=(question,))), time.time() - 2 * 86_400)
+    spelled = Message(role="assistant", content="Monday", spelling=("M", "o", "n", "day!"))
+    recall.keep_spelling(GenerationRequest(messages=(question,)), spelled)
     recall.save()
     trio.start()
 
@@ -142,8 +138,10 @@ def test_a_member_that_returns_learns_the_dates_of_conversations(trio, dated_sto
         return device.request("POST", "/tokenize", {"messages": messages})[1]["tokens"]
 
     remembered = answer(saver, question.content)
-    assert remembered[:8] != answer(saver, "Which day is it?")[:8]
+    assert remembered[-40:] != answer(saver, "Then: What day is it?")[-40:]
     until(lambda: all(answer(each, question.content) == remembered for each in trio.devices))
+    for device in trio.devices:
+        until(lambda folder=device.folder / CONVERSATIONS: [*folder.glob("*.json")])
 
 
 def streamed(device: Device, path: str, body: Json, stack: ExitStack) -> Iterator[Json]:

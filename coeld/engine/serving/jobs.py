@@ -7,7 +7,6 @@ layers ends by submitting a request to the scheduler.
 """
 
 import random
-import time
 import zlib
 from array import array
 from collections.abc import Callable, Generator, Sequence
@@ -17,7 +16,6 @@ from functools import partial
 from typing import Any, Final, assert_never
 
 import msgspec
-from msgspec.structs import replace
 
 from coeld.engine.core.boundary import RequestBoundary
 from coeld.engine.core.request import Request
@@ -210,8 +208,6 @@ class JobRunner:
         context, relayed = _context_for(ask, model.context), ask.relayed
         assert self.turns is not None
         ask = self.turns.recalled(ask)
-        if relayed and ask.date_s is None:
-            ask = replace(ask, date_s=time.time())
         prepared = None
         if _may_take_long(ask):
             preparing = partial(prepare, ask, files, model.text, context, self)

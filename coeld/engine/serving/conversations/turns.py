@@ -22,7 +22,7 @@ from coeld.engine.core.request import FinishReason, Request
 from coeld.engine.serving.answer import OutputSink
 from coeld.engine.serving.conversations.misses import MissLog, common_prefix
 from coeld.engine.serving.conversations.recall import Recall
-from coeld.engine.serving.text.chat_template import prints_date, spelling_of
+from coeld.engine.serving.text.chat_template import spelling_of
 from coeld.engine.serving.text.history import Messages
 from coeld.engine.serving.text.prompts import next_prompt, shared_prefixes
 from coeld.engine.serving.text.tokenizer import Context, ModelText
@@ -95,11 +95,14 @@ class TurnTracker:
         """The latest prefetch is for this turn, which stays in `_answered` until that has ended."""
 
     def recalled(self, ask: GenerationRequest) -> GenerationRequest:
-        """Return the request with what is remembered of its conversation."""
-        if ask.cache_prompt and ask.messages and ask.date_s is None:
+        """Return the request with what is remembered of its conversation, and with the time at
+        which it arrived. That is by its entry's clock, since this device's may be wrong."""
+        if ask.date_s is not None:
+            return ask
+        if ask.cache_prompt and ask.messages:
             with suppress(RecursionError):  # rendering refuses such arguments
-                return self.recall.applied(ask, time.time())
-        return ask
+                ask = self.recall.applied(ask)
+        return replace(ask, date_s=ask.ticket.arrived_s or time.time())
 
     def begin(
         self,
@@ -120,8 +123,6 @@ class TurnTracker:
             turn.digest = history[-1]
             for superseded in [each for each in self._answered if each.digest in history]:
                 self._answered.remove(superseded)
-            if ask.date_s is not None and prints_date(self._text.written):
-                self.recall.keep_date(turn.digest, ask.date_s)
             if self._has_state:
                 request.shared_prefixes = shared_prefixes(self._text, ask)
         return request

@@ -119,10 +119,6 @@ def rendered(text: ModelText, ask: GenerationRequest) -> str:
     return text.without_implied_spaces(prompt) + opening
 
 
-def prints_date(written: str) -> bool:
-    return "strftime_now" in written or "date_string" in written
-
-
 def _inputs(
     text: ModelText, template: Template, ask: GenerationRequest
 ) -> tuple[Messages, dict[str, Any]]:

@@ -12,13 +12,14 @@ from msgspec.structs import replace
 from coeld.engine.serving.answer import request_for
 from coeld.engine.serving.conversations import recall, turns
 from coeld.engine.serving.conversations.misses import common_prefix
-from coeld.engine.serving.conversations.recall import DATE_KEPT_S, Recall
+from coeld.engine.serving.conversations.recall import Recall
 from coeld.engine.serving.conversations.turns import TurnTracker
 from coeld.engine.serving.text.dialects import HARMONY, LABELS, thoughts_after
 from coeld.engine.serving.text.prompts import prompt_of
 from coeld.engine.serving.text.tokenizer import Context, ModelText
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.store import Store
+from coeld.wire.fair_queue import Ticket
 from coeld.wire.requests import Call, GenerationRequest, Message, PromptProgress, Tool
 from lab.sizes import sized
 from tests.harness.chat_models import (
@@ -129,7 +130,7 @@ def converse(text: ModelText, protocol: str, seed: int, clock, idles: bool = Tru
         assert not step or server.cached >= old - PAGE_TOKENS, f"{seed=}, {protocol}, {step=}"
         if idles:
             server.idle()
-        clock.now_s += rng.choice([60, DAY_S])
+        clock.now_s += rng.choice([60, 600])
         ident = next((one.call_id for one in heard.events if hasattr(one, "call_id")), "")
         answer = Turn("assistant", [heard.text] * bool(heard.text))
         answer.thoughts = [heard.reasoning] * bool(heard.reasoning and returns_reasoning)
@@ -219,33 +220,32 @@ def test_a_marker_in_an_argument_stays_text(text_of) -> None:
     assert server.request.prompt.count(*text.ids_of(["<tool_call>"])) == 1
 
 
-def test_a_new_or_very_old_conversation_gets_the_current_date(text_of, clock) -> None:
+def test_a_continued_conversation_gets_the_current_date(text_of, clock) -> None:
     server, dates = ScriptedServer(text_of("preserving")), []
-    first, second = chat("s", "u"), chat("s", "u", "a", "u")
-    for ask, later_s in (first, 0), (second, DAY_S), (first, 0), (second, DATE_KEPT_S):
+    for contents, later_s in ("su", 0), ("suau", DAY_S), ("sv", 0):
         clock.now_s += later_s
-        server.answer(ask)
+        server.answer(chat(*contents))
         dates.append(server.source.partition(".")[0])
-    assert dates[0] == dates[1] != dates[2] != dates[3]
+    assert dates[0] != dates[1] == dates[2]
 
 
-def test_a_date_serves_only_the_tenant_that_began_the_conversation(text_of, clock) -> None:
-    server, dates = ScriptedServer(text_of("preserving")), []
-    for contents, tenant in ("su", 1), ("suau", 2), ("suau", 1):
-        server.answer(chat(*contents, tenant=tenant))
-        dates.append(server.source.partition(".")[0])
-        clock.now_s += DAY_S
-    assert dates[0] == dates[2] != dates[1]
+@pytest.mark.parametrize("cache_prompt", [False, True])
+def test_the_date_is_that_of_the_device_that_was_asked(text_of, clock, cache_prompt: bool) -> None:
+    server, ticket = ScriptedServer(text_of("preserving")), Ticket("", clock.now_s)
+    server.answer(chat("s", "u"))
+    right = server.source
+    clock.now_s -= 20 * DAY_S
+    server.answer(server.tracker.recalled(chat("s", "u", ticket=ticket, cache_prompt=cache_prompt)))
+    assert server.source == right
 
 
 @pytest.mark.parametrize("damaged", [False, True])
-def test_date_and_spelling_survive_a_restart(text_of, clock, tmp_path, damaged: bool) -> None:
+def test_a_spelling_survives_a_restart(text_of, tmp_path, damaged: bool) -> None:
     text, path = text_of("preserving"), tmp_path / "cache" / "model.json"
     (before := ScriptedServer(text, path)).answer(ASKING, "milk", calls=True)
     before.tracker.recall.save()
     for file in path.parent.iterdir() if damaged else ():
         file.write_text('{"depends_on": {"format": 1}, "value": [1]}')
-    clock.now_s += DAY_S
     (after := ScriptedServer(text, path)).answer(with_result(ASKING, "milk"))
     assert after.source.startswith(text.decode(before.request.tokens)) != damaged
 
@@ -255,7 +255,7 @@ def test_the_least_recently_used_spelling_is_forgotten(monkeypatch) -> None:
     known = Recall()
 
     def spelling(name: str) -> str:
-        return "".join(known.applied(chat("s", name, "a"), 0).messages[-1].spelling)
+        return "".join(known.applied(chat("s", name, "a")).messages[-1].spelling)
 
     for name in "xyz":
         known.keep_spelling(
@@ -325,20 +325,19 @@ def test_a_listed_tool_that_is_not_allowed_cannot_be_called(family) -> None:
         scripted(family("qwen"), ask, call % "f")
 
 
-def test_another_member_builds_the_same_prompt_from_shared_entries(text_of, clock) -> None:
+def test_another_member_builds_the_same_prompt_from_shared_entries(text_of) -> None:
     text = text_of("rewriting")
     asked, other = ScriptedServer(text), ScriptedServer(text)
     ask = GenerationRequest(
         messages=(Message(role="user", content="Act."),), tools=(Tool(name="g", parameters=SCHEMA),)
     )
     heard = asked.answer(ask, "it", calls=True)
-    clock.now_s += DAY_S
     call = Call(id="1", name="g", arguments={"x": "it"})
     answer = Message(role="assistant", content="", reasoning=heard.reasoning, calls=(call,))
     ask = replace(ask, messages=(*ask.messages, answer, Message(role="tool", content="Done.")))
     assert other.tracker.recalled(ask) != asked.tracker.recalled(ask)
     news = asked.tracker.recall.take_news()
-    assert all((news.dates_s, news.spellings))
+    assert news.spellings
     other.tracker.recall.add(news)
     assert other.tracker.recalled(ask) == asked.tracker.recalled(ask)
     assert not asked.tracker.recall.has_news
