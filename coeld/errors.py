@@ -5,6 +5,8 @@ PeerError occurs between devices and is never shown to users as such. The text o
 what happened, what it means and what to do. Programming mistakes are assertions instead.
 """
 
+from typing import Self
+
 from coeld.ids import NodeId
 
 
@@ -13,6 +15,14 @@ class CoeldError(Exception):
 
     nodes: tuple[NodeId, ...] | None = None
     """These devices have computed the NaN of a WrongResult, or died with an EngineGone."""
+
+    def copy(self, message: str = "") -> Self:
+        """Return an error of this class with the same details, and with `message` if it is given.
+        An error that several requests share is copied before it is raised or reworded, because
+        raising it also changes its traceback."""
+        other = type(self).__new__(type(self), message or str(self))  # constructors differ
+        other.__dict__.update(self.__dict__)
+        return other
 
 
 class InternalError(CoeldError):

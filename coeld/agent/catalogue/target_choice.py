@@ -123,8 +123,7 @@ class TargetChoice:
         errors = self._failures.values()
         error = min(errors, key=lambda each: (-_context_of(each), isinstance(each, RequestError)))
         reasons = " ".join(f"{name}: {each}" for name, each in self._failures.items())
-        error.args = (f"No target of {self.label} can take this request. {reasons}",)
-        return error
+        return error.copy(f"No target of {self.label} can take this request. {reasons}")
 
 
 def fallback_status(residency: Residency, fallbacks_used: Counter[str]) -> list[FallbackStatus]:

@@ -109,7 +109,7 @@ class PendingRequests:
         """End the requests that another member can continue."""
         for buffer in self._buffers.values():
             if buffer.can_move:
-                buffer.put_nowait(error)
+                buffer.put_nowait(error.copy())
 
     def cancel_all(self, error: CoeldError) -> None:
         for ident in self._buffers:
@@ -118,6 +118,6 @@ class PendingRequests:
 
     def fail_all(self, error: CoeldError) -> None:
         for buffer in self._buffers.values():
-            buffer.put_nowait(error)
+            buffer.put_nowait(error.copy())
         self._buffers.clear()
         self._on_end()

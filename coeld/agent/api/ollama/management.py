@@ -96,7 +96,7 @@ class Management:
         if isinstance(error := installation.error, UnsupportedModel | BadModelFile):
             raise BadRequest(str(error), "model")
         if error is not None:
-            raise error
+            raise error.copy()  # other clients wait for the same installation
         return Response(SUCCESS, media_type="application/json")
 
     async def _lines(self, installation: Installation) -> AsyncIterator[bytes]:

@@ -158,3 +158,13 @@ def test_a_closed_target_is_opened_only_if_it_may_take_the_request(
     assert ("small" in request.queued_for) == is_opened
     assert request.error is (None if is_opened else large[0])
     assert "small" in Request(BOTH_OPEN, small_tokens, large=large).queued_for
+
+
+def test_a_refusal_leaves_the_errors_of_the_targets_as_they_are() -> None:
+    shared = too_long(4096)
+    errors = [
+        Request(BOTH_OPEN, large=[shared], small=[NotCovered("it is off.")]).error for _ in range(2)
+    ]
+    text = "No target of me/house can take this request. large: too long. small: it is off."
+    assert [*map(str, (*errors, shared))] == [text, text, "too long."]
+    assert (type(errors[1]), vars(errors[1])) == (ContextTooLong, vars(shared))
