@@ -156,8 +156,8 @@ def test_a_client_that_leaves_a_stream_ends_its_request(device: Device) -> None:
         ("/v1/chat/completions", chat("forever")),
         ("/v1/chat/completions", chat("silent", stream=False)),
         ("/v1/chat/completions", chat("silent", stream=True)),
-        ("/api/embed", {"input": "x"}),
-        ("/v1/embeddings", {"input": "x"}),
+        ("/api/embed", {"model": "tiny", "input": "x"}),
+        ("/v1/embeddings", {"model": "tiny", "input": "x"}),
         ("/tokenize", {"content": "x"}),
     ],
 )

@@ -1,6 +1,7 @@
 """Two real daemons serve whatever either of them has installed."""
 
 import json
+import re
 import subprocess
 import sys
 import threading
@@ -110,7 +111,7 @@ def test_keep_alive_opens_and_closes_a_model(pair: list[Device]) -> None:
 
 def test_an_embedding_model_is_reached_from_both_and_runs_on_one(pair: list[Device]) -> None:
     body = {"model": "mpnet", "input": ["plums", "pears " * 500]}
-    here = pair[1].request("POST", "/v1/embeddings", body)[1]
+    here = pair[1].request("POST", "/v1/embeddings", body | {"truncate": True})[1]
     there = pair[0].request("POST", "/api/embed", body)[1]
     vectors = np.array([row["embedding"] for row in here["data"]])
     lengths = np.linalg.norm(vectors, axis=1, keepdims=True)
@@ -118,11 +119,30 @@ def test_an_embedding_model_is_reached_from_both_and_runs_on_one(pair: list[Devi
     assert np.allclose(there["embeddings"], vectors / lengths, atol=1e-6)
     assert there["x_coeld"]["truncated"] == [1]
     assert [states(device.status())["mpnet"] for device in pair] == ["closed", "open"]
-    status, refusal = pair[0].request("POST", "/v1/embeddings", body | {"truncate": False})
+    status, refusal = pair[0].request("POST", "/v1/embeddings", body)
     assert (status, refusal["error"]["param"]) == (400, "input[1]")
     assert pair[0].request("POST", "/v1/embeddings", body | {"input": ["a"] * 2049})[0] == 400
     assert pair[0].request("POST", "/api/embed", {"model": "mpnet", "keep_alive": 0})[0] == 200
     assert states(pair[1].status())["mpnet"] == "closed"
+
+
+def test_embeddings_truncate_on_request_and_report_ignored_fields(pair: list[Device]) -> None:
+    def embed(path: str = "/v1/embeddings", **fields: object) -> dict:
+        return pair[0].request("POST", path, {"input": "pears " * 500} | fields)[1]
+
+    assert embed()["error"]["code"] == "context_length_exceeded"
+    assert "is longer than" in embed("/api/embed", truncate=False)["error"]
+    assert embed(truncate_prompt_tokens=-1) == embed(truncate=True)
+    short = embed(truncate_prompt_tokens=16, truncation_side="left", user="me")
+    assert short["usage"]["prompt_tokens"] == 16
+    assert short["x_coeld"] == {"truncated": [0], "ignored_fields": ["truncation_side"]}
+    pair[0].wait(lambda _: re.search(r"1 text, 16 tokens.*, 1 truncated", pair[0].log))
+    assert embed(truncate_prompt_tokens=1)["error"]["param"] == "truncate_prompt_tokens"
+    strict = {"x_coeld": {"strict": True}, "truncate": True}
+    assert embed(**strict)["x_coeld"] == {"truncated": [0]}
+    assert embed(**strict, truncation_side="left")["error"]["param"] == "truncation_side"
+    unread = embed("/api/embed", encoding_format="base64", options={"num_ctx": 8, "seed": 1})
+    assert unread["x_coeld"]["ignored_fields"] == ["encoding_format", "options.seed"]
 
 
 def test_embeddings_without_model_empty_inputs_and_dimensions(pair: list[Device]) -> None:
@@ -170,6 +190,7 @@ def test_a_reranker_serves_both_formats(pair: list[Device], tmp_path) -> None:
     (bare,) = rerank(documents=["a"], return_documents=False)["results"]
     assert [*bare] == ["index", "relevance_score"]
     assert rerank(documents=[])["results"] == []
+    assert rerank(documents=["a"], priority=1)["x_coeld"]["ignored_fields"] == ["priority"]
     assert rerank(documents=TEXTS, truncate=False)["error"]["param"] == "documents[3]"
     assert "Name one of: ranks" in rerank(documents=["a"], model="mpnet")["error"]["message"]
     refusal = pair[0].request("POST", "/api/embed", {"model": "ranks", "input": "a"})[1]
@@ -312,6 +333,21 @@ def test_a_request_waits_with_signs_of_life_until_a_model_is_idle(tmp_path: Path
         assert [name for name, state in states(device.status()).items() if state == "closed"] == [
             "m0"
         ]
+
+
+def test_a_request_without_a_model_gets_no_persona_and_no_chat_models_vectors(tmp_path) -> None:
+    for name in "tiny", "small":
+        install(tmp_path / "store", name)
+    device = Device(tmp_path / "one", tmp_path / "store")
+    with running(device):
+        device.wait(serving)
+        coeld("model", "cp", "tiny", "house", "--fallback=small", "--config", device.config)
+        device.wait(lambda _: listed(device) == ["house", "tiny", "small"])
+        coeld("model", "cp", "house", "house", "--system=Be a cat.", "--config", device.config)
+        device.wait(lambda _: listed(device) == ["tiny", "small", "house"])
+        for path in "/v1/embeddings", "/api/embed":
+            status, refusal = device.request("POST", path, {"input": "a"})
+            assert (status, "not an embedding model. Install one" in str(refusal)) == (400, True)
 
 
 @pytest.mark.slow

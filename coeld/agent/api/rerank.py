@@ -13,9 +13,9 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from coeld.agent.api.answering import Answering, RequestContext
+from coeld.agent.api.encoder_bodies import EncoderBody, left_out, read_body
 from coeld.agent.api.large_bodies import parse_body
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
-from coeld.agent.api.openai.request import read
 from coeld.agent.catalogue.models import Models
 from coeld.agent.engine_link.embedding_client import EncoderRequest
 from coeld.agent.queueing.request_queue import RequestQueue
@@ -28,8 +28,7 @@ class RerankDocument(Struct):
     text: str
 
 
-class RerankBody(Struct, kw_only=True):
-    model: str | None = None
+class RerankBody(EncoderBody, kw_only=True):
     query: str
     documents: list[str | RerankDocument] | None = None
     texts: list[str] | None = None
@@ -41,8 +40,6 @@ class RerankBody(Struct, kw_only=True):
     """Does for `texts` what `return_documents` does for `documents`."""
     raw_scores: bool = False
     """Return logits, not their sigmoid."""
-    truncate: bool | None = None
-    keep_alive: float | str | None = None
 
 
 def routes(models: Models, queue: RequestQueue, answering: Answering) -> list[Route]:
@@ -52,7 +49,7 @@ def routes(models: Models, queue: RequestQueue, answering: Answering) -> list[Ro
 async def _rerank(
     models: Models, queue: RequestQueue, body: bytes, context: RequestContext
 ) -> Response:
-    params = await parse_body(len(body), read, body, RerankBody)
+    params, ignored = await parse_body(len(body), read_body, body, RerankBody)
     texts = _texts(params)
     model = await models.find_for("reranker", params.model)
     keep_s = keep_alive_s(params.keep_alive)
@@ -67,7 +64,7 @@ async def _rerank(
         rows = _with(rows, "document", [{"text": text} for text in texts])
     usage = {"prompt_tokens": found.prompt_tokens, "total_tokens": found.prompt_tokens}
     head = {"model": model.name, "object": "list", "usage": usage}
-    return JSONResponse(head | {"results": rows, "x_coeld": {"truncated": found.truncated}})
+    return JSONResponse(head | {"results": rows, "x_coeld": left_out(found, ignored)})
 
 
 def _texts(params: RerankBody) -> list[str]:

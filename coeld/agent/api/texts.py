@@ -1,8 +1,8 @@
 """Turns texts into vectors (OpenAI's /v1/embeddings, Ollama's /api/embed) and into tokens
 (/tokenize and /detokenize in vLLM's and llama.cpp's formats, and Anthropic's count_tokens).
 
-Vectors come from an embedding model. A chat model gives the normalized mean of its last layer, a
-poor substitute.
+Vectors come from an embedding model. A chat model that a request names gives the normalized mean of
+its last layer, a poor substitute.
 """
 
 import math
@@ -18,6 +18,7 @@ from starlette.responses import JSONResponse, Response
 from coeld.agent.api.alias_defaults import with_defaults
 from coeld.agent.api.answering import Answering, RequestContext, for_model
 from coeld.agent.api.anthropic import request as anthropic
+from coeld.agent.api.encoder_bodies import EncoderBody, Ignored, left_out, read_body
 from coeld.agent.api.large_bodies import parse_body
 from coeld.agent.api.ollama.chat import Options
 from coeld.agent.api.ollama.keep_alive import keep_alive_s
@@ -37,24 +38,44 @@ VALUE_BYTES: Final = 64
 """A value of a vector takes this much memory, as a float and as JSON."""
 CHAT_DIMENSIONS: Final = 4096
 """Memory is reserved for vectors of this length, since a chat model's is known once it is open."""
+NUM_CTX: Final = "options.num_ctx"
 TOKEN_CHARS: Final = 64
 """Memory is reserved for tokens of this length; few are longer."""
 
 
-class EmbedBody(Struct, kw_only=True):
-    """Holds a request to /v1/embeddings, /api/embed or /api/embeddings."""
+class EmbedBody(EncoderBody, kw_only=True):
+    """Holds a request to /api/embed or /api/embeddings."""
 
-    model: str | None = None
     input: str | list[Any] | None = None
     prompt: str | None = None
     """/api/embeddings uses this name for `input`."""
-    encoding_format: Literal["float", "base64"] = "float"
     dimensions: Annotated[int, Meta(ge=1)] | None = None
     """Vectors are cut to this length and normalized."""
-    truncate: bool | None = None
-    """By default an embedding model truncates, and a chat model does not."""
-    keep_alive: float | str | None = None
     options: Options | None = None
+
+    def truncates(self, model: Installed) -> bool:
+        """As in Ollama, an embedding model does so by default."""
+        return bool(model.dimensions) if self.truncate is None else self.truncate
+
+    def limit(self) -> tuple[int, str]:
+        """Return the most tokens of a text, or 0 for the model's limit, and the field for that."""
+        return max(0, self.options.num_ctx) if self.options else 0, NUM_CTX
+
+
+class OpenAiEmbedBody(EmbedBody, kw_only=True):
+    """Holds a request to /v1/embeddings."""
+
+    encoding_format: Literal["float", "base64"] = "float"
+    truncate_prompt_tokens: Annotated[int, Meta(ge=-1)] = 0
+    """vLLM's clients ask for truncation to this length, or with -1 to the model's limit."""
+
+    def truncates(self, model: Installed) -> bool:
+        return bool(self.truncate or self.truncate_prompt_tokens)
+
+    def limit(self) -> tuple[int, str]:
+        if self.truncate_prompt_tokens > 0:
+            return self.truncate_prompt_tokens, "truncate_prompt_tokens"
+        return super().limit()
 
 
 class TokenBody(Struct, kw_only=True):
@@ -98,19 +119,24 @@ class Texts:
         texts, keep_s = texts_of(params), keep_alive_s(params.keep_alive)
         if model.dimensions:
             _check_dimensions(params.dimensions, model.dimensions)
-        truncate = bool(model.dimensions) if params.truncate is None else params.truncate
         values = min(len(texts) * (model.dimensions or CHAT_DIMENSIONS), VALUES_MAX)
         await context.reserve_answer(VALUE_BYTES * values, True)
-        limit = min(max(0, params.options.num_ctx), model.context_tokens) if params.options else 0
-        order = EncoderRequest(model.name, texts, truncate, keep_s, tokens_max=limit)
+        limit, field = params.limit()
+        limit = min(limit, model.context_tokens)
+        order = EncoderRequest(model.name, texts, params.truncates(model), keep_s, tokens_max=limit)
         self._answering.names.add(params.model, model)
-        found = await self._queue.embed(model, order, context.ticket)
+        try:
+            found = await self._queue.embed(model, order, context.ticket)
+        except BadRequest as exc:
+            if exc.param == NUM_CTX != field:  # engines know the limit only by Ollama's name
+                raise BadRequest(f"{field} leaves no room for text. Raise it.", field) from exc
+            raise
         for at, vector in enumerate(found.vectors):  # in place, to need the memory only once
             found.vectors[at] = _cut(vector, params.dimensions)
         return model, found
 
     async def _openai_embed(self, body: bytes, context: RequestContext) -> Response:
-        params = await parse_body(len(body), read, body, EmbedBody)
+        params, ignored = await parse_body(len(body), read_body, body, OpenAiEmbedBody)
         model, found = await self._embed(params, context)
         as_text = params.encoding_format == "base64"
         data = [
@@ -118,10 +144,11 @@ class Texts:
             for index, one in enumerate(found.vectors)
         ]
         usage = {"prompt_tokens": found.prompt_tokens, "total_tokens": found.prompt_tokens}
-        return _embedded(model, found, object="list", data=data, model=model.name, usage=usage)
+        answer = {"object": "list", "data": data, "model": model.name, "usage": usage}
+        return _embedded(answer, model, found, ignored)
 
     async def _ollama_embed(self, body: bytes, context: RequestContext) -> Response:
-        params = await parse_body(len(body), read, body, EmbedBody)
+        params, ignored = await parse_body(len(body), read_body, body, EmbedBody)
         if not (params.input or params.prompt):  # as in Ollama, this opens or closes the model
             model = await self._models.find_for("embedding", params.model)
             self._answering.names.add(params.model, model)
@@ -130,13 +157,14 @@ class Texts:
             return JSONResponse({"model": params.model or model.name, key: []})
         model, found = await self._embed(params, context)
         if params.prompt is not None:
-            return _embedded(model, found, embedding=found.vectors[0])
+            return _embedded({"embedding": found.vectors[0]}, model, found, ignored)
         count = found.prompt_tokens
         vectors = found.vectors
         for at, vector in enumerate(vectors):  # as in Ollama, whatever the model does
             vectors[at] = _normalized(vector)
         name = params.model or model.name
-        return _embedded(model, found, model=name, embeddings=vectors, prompt_eval_count=count)
+        answer = {"model": name, "embeddings": vectors, "prompt_eval_count": count}
+        return _embedded(answer, model, found, ignored)
 
     async def _tokenize(self, body: bytes, context: RequestContext) -> Response:
         fields, texts = await parse_body(len(body), split_texts, body)
@@ -179,9 +207,11 @@ class Texts:
             return JSONResponse({"input_tokens": sum([len(chunk) async for chunk in chunks])})
 
 
-def _embedded(model: Installed, found: Embedded, /, **fields: Any) -> Response:
+def _embedded(
+    answer: dict[str, Any], model: Installed, found: Embedded, ignored: Ignored
+) -> Response:
     how = {} if model.dimensions else HOW
-    return _json(fields | {"x_coeld": how | {"truncated": found.truncated}})
+    return _json(answer | {"x_coeld": how | left_out(found, ignored)})
 
 
 def _json(value: object) -> Response:

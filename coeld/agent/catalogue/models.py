@@ -47,7 +47,7 @@ from coeld.swarm.models.conflicts import conflicts, loses_name
 from coeld.swarm.models.installs import pending
 from coeld.swarm.models.selection import missing_bytes
 from coeld.swarm.node import Node
-from coeld.swarm.table.aliases import defaults_of, next_entry, targets, with_fallbacks
+from coeld.swarm.table.aliases import defaults_of, next_entry, plain_alias, targets, with_fallbacks
 from coeld.swarm.table.deletions import is_deleted, pending_deletions, with_deletion, with_done
 from coeld.wire.defaults import NO_DEFAULTS, Defaults
 from coeld.wire.demand import Aliases, Installed
@@ -130,10 +130,11 @@ class Models:
         return self.library.listed.default or next(iter(self._residency.residents), "")
 
     def listing(self) -> list[Installed]:
-        """List the installed models, and then each again under its aliases. A default alias comes
-        before all of them, because many clients select the first entry."""
+        """List the installed models, and then each again under its aliases. Many clients select
+        the first entry, so that one answers as a request without a model does."""
         models, aliases = {model.name: model for model in self.installed()}, self.aliases()
-        default = self._residency.fallbacks.default_alias or alias_name(self._configured)
+        implied = plain_alias(self._replica.table.aliases, self._residency.fallbacks.default_alias)
+        default = alias_name(self._configured) or implied
         aliased = {
             name: structs.replace(models[to], name=self._label(name))
             for name, to in aliases.items()
@@ -240,8 +241,8 @@ class Models:
         return found
 
     async def find_for(self, kind: str, wanted: str | None) -> Installed:
-        """Find an "embedding" model or a "reranker"; the only one needs no name. A chat model can
-        stand in for an embedding model. Raises as `find` does, and BadRequest."""
+        """Find an "embedding" model or a "reranker"; the only one needs no name. A chat model must
+        be named to stand in for an embedding model. Raises as `find` does, and BadRequest."""
         if not wanted:
             await self.refresh()
         names = [model.name for model in self.installed() if model.kind == kind]
@@ -250,10 +251,9 @@ class Models:
         if not wanted and len(names) > 1:  # their results cannot be compared
             raise BadRequest(f"model is missing. {advice}", "model")
         wanted = wanted or "".join(names)
-        if choice := self.choice(wanted):  # the results of different models do not mix
-            wanted = choice.targets[0]
-        found = await self.find(wanted)
-        if (found.kind == "reranker") != (kind == "reranker"):
+        choice = self.choice(wanted)  # the results of different models do not mix
+        found = await self.find(choice.targets[0] if choice else wanted)
+        if found.kind != kind and not (wanted and (found.kind, kind) == ("chat", "embedding")):
             needed = "a reranker" if kind == "reranker" else "an embedding model"
             raise BadRequest(f"{found.name} is not {needed}. {advice}", "model")
         return found

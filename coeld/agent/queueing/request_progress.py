@@ -165,8 +165,9 @@ class EmbeddingProgress(RequestProgress):
         self._answers_left = 0
         took_s, tokens = self._clock() - self._began_s, found.prompt_tokens
         counts = f"{self._texts:,} text{'s' * (self._texts != 1)}, {tokens:,} tokens"
-        speed = _speed_text(tokens, took_s)
-        log.info("%s: answered in %s: %s%s", self._model, duration_text(took_s), counts, speed)
+        counts += _speed_text(tokens, took_s)
+        cut = f", {len(found.truncated):,} truncated" if found.truncated else ""
+        log.info("%s: answered in %s: %s%s", self._model, duration_text(took_s), counts, cut)
 
 
 def _speed_text(tokens: int, took_s: float) -> str:

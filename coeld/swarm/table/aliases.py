@@ -36,6 +36,11 @@ def with_fallbacks(aliases: Iterable[Alias]) -> dict[str, tuple[str, ...]]:
     return {a.name: a.targets for a in aliases if a.targets[1:] and a.name not in a.targets}
 
 
+def plain_alias(aliases: Iterable[Alias], name: str) -> str:
+    """Return `name` if that alias only selects a model and sets no defaults, and otherwise ""."""
+    return next((a.name for a in aliases if a.name == name and not a.defaults.given()), "")
+
+
 def defaults_of(aliases: Iterable[Alias], name: str, model: str) -> Defaults:
     """Return the defaults for a request that reached `model` by `name`: those of that alias, or
     else the model's own. An alias with fallbacks adds its defaults to the model's."""
