@@ -23,6 +23,31 @@ _mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
 _mlock2 = getattr(ctypes.CDLL(None), "mlock2", None)
 
 
+class _HeapCounts(ctypes.Structure):
+    """This is glibc's struct mallinfo2."""
+
+    _fields_ = (
+        ("before", ctypes.c_size_t * 4),
+        ("mapped_bytes", ctypes.c_size_t),
+        ("between", ctypes.c_size_t * 2),
+        ("used_bytes", ctypes.c_size_t),
+        ("after", ctypes.c_size_t * 2),
+    )
+
+
+_mallinfo2 = getattr(ctypes.CDLL(None), "mallinfo2", None)
+if _mallinfo2 is not None:
+    _mallinfo2.restype = _HeapCounts
+
+
+def allocated_bytes() -> int:
+    """Return how much all threads have taken from malloc and not freed, or 0 without glibc."""
+    if _mallinfo2 is None:
+        return 0
+    counts = _mallinfo2()
+    return int(counts.used_bytes + counts.mapped_bytes)
+
+
 def resident_bytes() -> int:
     return int(text("/proc/self/statm").split()[1]) * mmap.PAGESIZE
 

@@ -16,6 +16,7 @@ class Reply:
         """`end` ends a request, and returns None if it is not pending."""
         self.id = ident
         self.cancelled = threading.Event()
+        self.has_ended = False
         self._send, self._end = send, end
 
     def send(self, payload: Payload) -> None:
@@ -31,8 +32,11 @@ class Reply:
 class Replies:
     """Holds the requests that have neither ended nor been cancelled. Each keeps the device busy."""
 
-    def __init__(self, send: SendEvent, activity: Activity) -> None:
-        self._send, self._activity = send, activity
+    def __init__(
+        self, send: SendEvent, activity: Activity, on_end: Callable[[], None] = lambda: None
+    ) -> None:
+        """`on_end` is called after a request has ended or was cancelled."""
+        self._send, self._activity, self._on_end = send, activity, on_end
         self._pending: dict[str, Reply] = {}
 
     def begin(self, ident: str) -> Reply:
@@ -43,11 +47,13 @@ class Replies:
 
     def cancel(self, ident: str) -> bool:
         """Return whether the request was pending here."""
-        reply = self._end(ident)
-        if reply is not None:
+        if (reply := self._pending.get(ident)) is not None:
             reply.cancelled.set()
-        return reply is not None
+        return self._end(ident) is not None
 
     def _end(self, ident: str) -> Reply | None:
         self._activity.mark((self, ident), False)
-        return self._pending.pop(ident, None)
+        if (reply := self._pending.pop(ident, None)) is not None:
+            reply.has_ended = True
+            self._on_end()
+        return reply

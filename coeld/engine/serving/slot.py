@@ -1,6 +1,6 @@
 """One slot of the engine: it opens and closes a model, and owns the two threads that serve it.
 
-The *scheduler* thread runs every request (coeld.engine.serving.jobs) and opens and closes the
+The *scheduler* thread starts every request (coeld.engine.serving.jobs) and opens and closes the
 model. The *loader* reads experts from disk while answers stream. Slots share the data port and the
 kernels' threads.
 """
@@ -324,6 +324,7 @@ class EngineSlot:
         """Free all memory of the open model, because the next one may need it."""
         assert self.model is not None  # no local name: it would keep the model from being freed
         self.model.close()
+        self.jobs.fail_all()
         self._save_recall()
         self._report_backend(self.model)
         closed = self.model.manifest.hash

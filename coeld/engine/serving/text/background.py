@@ -1,18 +1,14 @@
-"""Prepares a request's grammar or a large prompt in a thread, so that running answers go on."""
+"""Runs the slow steps of requests beside the scheduler's thread, so that running answers go on."""
 
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextvars import ContextVar
-from typing import Final, TypeVar
+from operator import attrgetter
+from typing import Final, NamedTuple
 
-from coeld.engine.core.boundary import RequestBoundary
 from coeld.engine.model.progress import PROGRESS
 from coeld.errors import Overloaded, Unavailable
-from coeld.wire.deaths import WorkItem
 from coeld.wire.ipc.failure import NO_MEMORY
-
-T = TypeVar("T")
 
 STACK_BYTES: Final = 64 << 20
 """llguidance recurses along references. The limits need 5 MB, whatever `ulimit -s` says, and the
@@ -23,27 +19,64 @@ _STARTING: Final = threading.Lock()
 """The stack size is a setting of the whole process."""
 
 
-def in_background(
-    function: Callable[[], T], cancelled: threading.Event, work: WorkItem
-) -> Future[T]:
-    """Start `function`, which ends at its next `stop_if_cancelled` once `cancelled` is set. A crash
-    is attributed to `work`. Raises Overloaded."""
-    future = Future[T]()
+class Task(NamedTuple):
+    run: Callable[[], None]
+    """It must not raise."""
+    cancelled: threading.Event
+    """Once this is set, the task is dropped, or ends at its next `stop_if_cancelled`."""
+    size_bytes: int = 0
+    is_due: Callable[[], bool] = lambda: True
 
-    def run() -> None:
-        _CANCELLED.set(cancelled)
-        with RequestBoundary(future.set_exception, work), PROGRESS.step(), PROGRESS.waiting():
-            future.set_result(function())
 
+class TaskThread:
+    """Runs one task at a time, which bounds their memory. The smallest goes first, so a small task
+    waits for at most one large one. The first task starts the thread."""
+
+    def __init__(self, name: str) -> None:
+        self._name, self._is_started = name, False
+        self._tasks: list[Task] = []
+        self._changed = threading.Condition()
+
+    def submit(self, task: Task) -> None:
+        """Raises Overloaded."""
+        with self._changed:
+            if not self._is_started:
+                _start(threading.Thread(target=self._run, name=self._name, daemon=True))
+                self._is_started = True
+            self._tasks.append(task)
+            self._changed.notify()
+
+    def review(self) -> None:
+        """Drop the tasks that were cancelled, and see whether another has become due."""
+        with self._changed:
+            if self._tasks:
+                self._tasks = [task for task in self._tasks if not task.cancelled.is_set()]
+                self._changed.notify()
+
+    def _run(self) -> None:
+        while True:
+            task = self._take()
+            _CANCELLED.set(task.cancelled)
+            with PROGRESS.step():
+                task.run()
+            del task  # it would keep a closed model in memory
+
+    def _take(self) -> Task:
+        with self._changed:
+            due = self._changed.wait_for(lambda: [task for task in self._tasks if task.is_due()])
+            self._tasks.remove(task := min(due, key=attrgetter("size_bytes")))
+            return task
+
+
+def _start(thread: threading.Thread) -> None:
     with _STARTING:
         usual_bytes = threading.stack_size(STACK_BYTES)
         try:
-            threading.Thread(target=run, name="prepare", daemon=True).start()
+            thread.start()
         except RuntimeError:
             raise Overloaded(NO_MEMORY) from None
         finally:
             threading.stack_size(usual_bytes)
-    return future
 
 
 def stop_if_cancelled() -> None:

@@ -21,7 +21,7 @@ from coeld.engine.serving.text.dead_ends import dead_end
 from coeld.engine.serving.text.dialects import MARKS
 from coeld.engine.serving.text.validation import cause_of
 from coeld.errors import BadRequest
-from coeld.host.heap import give_memory_back
+from coeld.host.heap import allocated_bytes, give_memory_back
 from coeld.wire.requests import OutputFormat
 
 WORD: Final = 32
@@ -133,8 +133,10 @@ class Mask:
         self._closing: list[int] = []
         """These tokens come next, whatever the model wants."""
         stop_if_cancelled()
-        limits = LLParserLimits(**LIMITS)
+        limits, before_bytes = LLParserLimits(**LIMITS), allocated_bytes()
         self._matcher = LLMatcher(masking.table, grammar, log_level=0, limits=limits)
+        self.size_bytes = allocated_bytes() - before_bytes
+        """This estimate includes what other threads have allocated or freed meanwhile."""
         self._check()
         self._bits = np.zeros(-(-masking.table.vocab_size // WORD), np.int32)
 

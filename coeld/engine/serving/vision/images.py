@@ -3,14 +3,14 @@
 import hashlib
 import logging
 import threading
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate
 from math import prod
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Final
 
 from coeld.engine.core.prompt_images import EncodedImage, PlacedImage, PromptImages
 from coeld.engine.model.batch import ImageSpan
@@ -94,7 +94,6 @@ class Images:
         self._vision, self.encoder = manifest.vision, VisionEncoder(store)
         self._decodable: dict[bytes, Size] = {}
         self._workers = ThreadPoolExecutor(REQUESTS_MAX, "vision")
-        self._reader = ThreadPoolExecutor(1, "images")
         self.peers = Peers(Introduction("", manifest.hash, NodeId("")), 1.0)
         """These other devices may encode; at first there are none."""
 
@@ -137,14 +136,6 @@ class Images:
                     why = f"messages: {which} cannot be used: {exc}"
                     raise BadRequest(why, "messages") from exc
         return without(ask, ask.images.keys() - files.keys()), files
-
-    def reading(
-        self, ask: GenerationRequest
-    ) -> Generator[Future[Any], None, tuple[GenerationRequest, Files]]:
-        """Run `read` in another thread, as a step of a job (coeld.engine.serving.jobs)."""
-        read = self._reader.submit(self.read, ask)
-        yield read
-        return read.result()
 
     def placed(self, files: Files, source: str, prompt: Sequence[int]) -> PromptImages | None:
         """Locate each tile's tokens in `prompt`, whose text with marks is `source`. Raises

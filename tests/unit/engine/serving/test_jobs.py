@@ -1,22 +1,30 @@
 """Requests that reach an engine while it lacks a device, or compiles another's grammar."""
 
 import threading
-from queue import SimpleQueue
+from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from coeld.engine.model.activity import Activity
+from coeld.engine.serving import grammar_memory
 from coeld.engine.serving.conversations.recall import Recall
 from coeld.engine.serving.conversations.turns import TurnTracker
-from coeld.engine.serving.jobs import SMALL_REQUEST_BYTES, JobRunner
+from coeld.engine.serving.generation import REPLAYED_TOKENS_MAX
+from coeld.engine.serving.jobs import JobRunner
+from coeld.engine.serving.steps import PREPARING, SMALL_REQUEST_BYTES
 from coeld.engine.serving.text import validation
-from coeld.wire.ipc.commands import Generate
+from coeld.wire.ipc.commands import Generate, TokenizeText
+from coeld.wire.ipc.events import ChunksDone
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.requests import Admitted, Done, GenerationRequest, OutputFormat, Relayed
 from lab.engines.span_devices import LOTS, PROMPT, A, B, gathered, table
 from lab.waiting import WAIT_S
+from tests.harness.job_engine import Engine
 from tests.harness.large_constraints import SHAPES, many_references
+
+LETTERS = OutputFormat(kind="regex", value="a{1000}")
 
 
 def test_only_a_request_that_was_admitted_waits_for_a_device(device) -> None:
@@ -39,63 +47,89 @@ def test_only_a_request_that_was_admitted_waits_for_a_device(device) -> None:
     assert (outcome(), outcome(admitted.prompt_crc)) == (Failure, Done)
 
 
-class Engine:
-    """Runs jobs on the test's thread, as the scheduler's thread would."""
-
-    def __init__(self, asked) -> None:
-        self.asked, self.sent, self._calls = asked, [], SimpleQueue()
-        self.jobs = JobRunner(self.sent.append, self._calls.put, 0, Activity())
-        self.jobs.model = asked.model
-        self.jobs.turns = TurnTracker(asked.model.text, Recall(None, 0), False)
-
-    def start(self, name: str, form: OutputFormat | None = None, **fields) -> None:
-        relayed = Relayed(context_tokens=256, image_pixels_max=0)
-        ask = GenerationRequest(prompt=tuple(PROMPT), max_tokens=4, form=form, relayed=relayed)
-        self.jobs.submit(Generate(0, name, replace(ask, **fields)))
-        self.step()
-
-    def step(self) -> None:
-        self._calls.get(timeout=WAIT_S)()
-        self.asked.finish()
-
-    def payloads(self, name: str) -> list:
-        return [each.payload for each in self.sent if getattr(each, "id", None) == name]
+def schema(value: dict) -> OutputFormat:
+    return OutputFormat(kind="json_schema", value=value)
 
 
-def test_answers_go_on_while_a_schema_compiles_and_it_stops_with_its_client(device, monkeypatch):
-    engine, compiled = Engine(device(A)), []
-    has_begun, may_go_on = threading.Event(), threading.Event()
+@pytest.fixture
+def engine(device) -> Engine:
+    return Engine(device(A).model)
 
-    def slow(source: str) -> str:
-        compiled.append(source)
+
+@pytest.fixture
+def slow(engine, monkeypatch) -> Iterator[SimpleNamespace]:
+    """Keeps the request "slow" compiling until `may_go_on` is set."""
+    slow = SimpleNamespace(compiled=0, may_go_on=threading.Event())
+    has_begun = threading.Event()
+
+    def compile_slowly(_source: str) -> str:
+        slow.compiled += 1
         has_begun.set()
-        may_go_on.wait(WAIT_S)
+        slow.may_go_on.wait(WAIT_S)
         return "a problem, whose place is searched next"
 
-    monkeypatch.setattr(validation, "validate_grammar", slow)
+    monkeypatch.setattr(validation, "validate_grammar", compile_slowly)
     monkeypatch.setattr(validation, "CACHED_CHARS_MAX", 0)
-    engine.start("schema", OutputFormat(kind="json_schema", value=many_references(50)))
+    engine.start("slow", schema(many_references(50)))
     assert has_begun.wait(WAIT_S)
+    yield slow
+    engine.jobs.cancel("slow")
+    slow.may_go_on.set()
+
+
+def test_a_chat_does_not_wait_for_a_schema_and_that_stops_with_its_client(engine, slow) -> None:
     engine.start("chat")
-    assert isinstance(engine.payloads("chat")[-1], Done)
-    engine.jobs.cancel("schema")
-    may_go_on.set()
-    engine.step()
-    assert (len(compiled), engine.payloads("schema")) == (1, [])
+    assert isinstance(engine.end_of("chat"), Done)
+    engine.start("next", LETTERS)
+    engine.jobs.cancel("slow")
+    slow.may_go_on.set()
+    assert isinstance(engine.end_of("next"), Done)
+    assert (slow.compiled, engine.payloads("slow")) == (1, [])
 
 
-def test_a_large_request_is_prepared_beside_the_scheduler(device) -> None:
-    engine = Engine(device(A))
-    engine.start("large", template={"unused": "a" * SMALL_REQUEST_BYTES})
-    assert engine.payloads("large") == []
-    engine.step()
-    assert isinstance(engine.payloads("large")[-1], Done)
+def test_interrupted_answers_and_then_small_requests_are_prepared_first(engine, slow) -> None:
+    large = {"template": {"unused": "a" * SMALL_REQUEST_BYTES}}
+    engine.start("large", **large)
+    engine.submit(TokenizeText(0, "text", "a " * SMALL_REQUEST_BYTES, special=False))
+    engine.start("cancelled", LETTERS)
+    engine.start("small", LETTERS)
+    engine.start("interrupted", inherited=(5,), **large)
+    assert [each for each in engine.sent if hasattr(each, "id")] == []
+    for name in "cancelled", "slow":
+        engine.jobs.cancel(name)
+    slow.may_go_on.set()
+    assert isinstance(engine.end_of("text"), ChunksDone)
+    assert isinstance(engine.end_of("large"), Done)
+    assert engine.having(Admitted) == ["interrupted", "small", "large"]
 
 
-@pytest.mark.parametrize("shape", ["chain", "Lark chain"])
-def test_the_engine_refuses_what_an_older_entry_has_not_checked(device, shape: str) -> None:
-    engine, (kind, build, *_) = Engine(device(A)), SHAPES[shape]
-    engine.start("deep", OutputFormat(kind=kind, value=build(3000)))
-    engine.step()
-    (failure,) = engine.payloads("deep")
-    assert "exceeds the limit" in str(failure.to_error())
+def test_closing_a_model_ends_the_requests_that_wait_for_their_turn(engine, slow) -> None:
+    engine.start("waiting", LETTERS)
+    engine.jobs.fail_all()
+    assert [engine.end_of(name).type for name in ("slow", "waiting")] == ["NoModel"] * 2
+    assert not PREPARING._tasks
+
+
+def test_a_large_grammar_waits_until_another_has_ended_and_a_small_one_does_not(
+    engine, monkeypatch
+):
+    monkeypatch.setattr(grammar_memory, "GRAMMARS_BYTES_MAX", grammar_memory.SMALL_GRAMMAR_BYTES)
+    large = OutputFormat(kind="grammar", value=SHAPES["alternatives"][1](8000))
+    for name, form in ("first", large), ("second", large), ("third", large), ("small", LETTERS):
+        engine.start(name, form)
+        while name not in engine.having(Admitted):
+            engine.step()
+    assert [each.id for each in engine.model.scheduler.active] == ["first", "small"]
+    engine.jobs.cancel("first")
+    assert isinstance(engine.end_of("third"), Done)
+    assert engine.having(Done) == ["small", "second", "third"]
+    assert engine.having(Admitted) == ["first", "second", "third", "small"]
+
+
+@pytest.mark.parametrize("form", [None, LETTERS])
+@pytest.mark.parametrize("left", [0, 2])
+def test_a_long_interrupted_answer_is_replayed_beside_the_scheduler(engine, form, left) -> None:
+    tokens = (*engine.model.text.tokens("a"),) * (REPLAYED_TOKENS_MAX + 1)
+    engine.start("long", form, tokens, max_tokens=len(tokens) + left, repetition_guard=False)
+    assert (engine.model.scheduler.active, engine.having(Done)) == ([], [])
+    assert engine.end_of("long").completion_tokens == len(tokens) + left

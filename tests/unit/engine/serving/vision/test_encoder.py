@@ -7,14 +7,16 @@ import msgspec
 import numpy as np
 import pytest
 
-from coeld.engine.serving.jobs import tokenize_prompt
 from coeld.engine.serving.vision.clips import Clip
 from coeld.engine.serving.vision.encoder import VisionEncoder
 from coeld.engine.serving.vision.images import ImageFile
 from coeld.store.store import Store
-from coeld.wire.requests import GenerationRequest, Message
+from coeld.wire.ipc.commands import TokenizePrompt
+from coeld.wire.ipc.events import ChunksDone
+from coeld.wire.requests import Done, GenerationRequest, Message, OutputFormat
 from lab.models.tiny_vision import IMAGES, write_seeing
 from tests.harness.engine_options import OPTIONS
+from tests.harness.job_engine import Engine
 from tests.harness.open_models import opened
 from tests.harness.vision import FLOAT32, MARKS, add, logits_of
 
@@ -26,16 +28,19 @@ def store(tmp_path_factory) -> Store:
     return made
 
 
-def test_a_job_returns_to_the_scheduler_while_its_image_is_decoded(store, monkeypatch) -> None:
+def test_a_grammar_is_compiled_while_another_requests_image_is_decoded(store, monkeypatch) -> None:
     go_on, decode = threading.Event(), ImageFile._decoded
     monkeypatch.setattr(ImageFile, "_decoded", lambda file: go_on.wait(60) and decode(file))
     ask = GenerationRequest(
         messages=(Message(role="user", content=MARKS[0]),), images={MARKS[0]: IMAGES[0]}
     )
-    job = tokenize_prompt(opened(store).text, ask)
-    assert not next(job).done()
+    engine = Engine(opened(store))
+    engine.submit(TokenizePrompt(0, "image", ask))
+    engine.start("regex", OutputFormat(kind="regex", value="a"))
+    assert isinstance(engine.end_of("regex"), Done)
+    assert not engine.payloads("image")
     go_on.set()
-    assert next(job).tokens
+    assert isinstance(engine.end_of("image"), ChunksDone)
 
 
 def test_the_encoder_takes_its_part_of_a_set_budget_until_it_is_idle(store) -> None:
