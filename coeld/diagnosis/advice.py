@@ -11,10 +11,6 @@ REJOIN: Final = (
     "CODE only from `coeld invite` on the device where you ran `coeld remove`."
 )
 """A code from any other device might be that of a swarm which includes the removed one."""
-BROKEN_MODEL: Final = (
-    "Its file was converted badly, or it overflows on some prompts. Install it from another file, "
-    "or with more bits."
-)
 BEHIND_A_ROUTER: Final = (
     "If it is in a container or behind a router, publish that port and announce the outside "
     "address, as docs/networking.md describes."

@@ -6,6 +6,7 @@ Problems that only one device can see are reported by its engine, its links and 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import reduce
 from operator import or_
+from typing import Final
 
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import from_bytes
@@ -14,6 +15,11 @@ from coeld.wire.records import TableHolding
 
 NAMED_MAX = 8
 """One sentence names at most so many devices."""
+
+BROKEN_MODEL: Final = (
+    "Its file was converted badly, or it overflows on some prompts. Install it from another file, "
+    "or with more bits."
+)
 
 
 def problems(demand: ModelDemand | None, offers: Sequence[Offer]) -> list[str]:

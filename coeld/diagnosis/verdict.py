@@ -10,10 +10,11 @@ from typing import Final
 from msgspec import structs
 
 from coeld.diagnosis.absence import SEARCH_S, absence_text, bad_paths, missing_members
-from coeld.diagnosis.advice import BROKEN_MODEL, as_sentence
+from coeld.diagnosis.advice import as_sentence
 from coeld.diagnosis.device_faults import device_faults
 from coeld.diagnosis.devices import away, names_text, present
 from coeld.diagnosis.lost_models import lost_models
+from coeld.diagnosis.problems import BROKEN_MODEL
 from coeld.diagnosis.releases import (
     needs_older_member,
     unreadable_models,

@@ -41,7 +41,7 @@ from coeld.swarm.events import (
 from coeld.swarm.health.own_deaths import OwnDeaths
 from coeld.swarm.health.pace import PaceFilter, shares_cpus
 from coeld.swarm.health.probation import Probation
-from coeld.swarm.health.quarantine import Quarantine
+from coeld.swarm.health.quarantine import SubmissionLog
 from coeld.swarm.health.relapses import Relapses
 from coeld.swarm.models.fallbacks import Fallbacks
 from coeld.swarm.models.residency import Residency
@@ -77,8 +77,8 @@ class Node:
         self.slots = [Slot(self.perception, 0, config)]
         self.relapses = Relapses()
         self._probation = Probation(self.perception, self.relapses, self.slots)
-        self.quarantine = Quarantine(self.perception)
-        self._deaths = OwnDeaths(self.perception, self.relapses, self.quarantine)
+        self._submissions = SubmissionLog(self.perception)
+        self._deaths = OwnDeaths(self.perception, self.relapses, self._submissions)
         self._workload_meters: dict[str, WorkloadMeter] = {}
         """An installed model's workload is remembered while it is closed."""
         self._resided_for: object = None
@@ -190,7 +190,7 @@ class Node:
     def _judge(self, now: float) -> None:
         if self.health:
             self._adopt_findings(self.health)
-        failed = self.quarantine.review(now)
+        failed = self._submissions.review(now)
         self._deaths.review(now)
         record = RelapseRecord(
             deaths=self._deaths.latest(has_crashed=True),
@@ -327,7 +327,7 @@ class Node:
             self.slots[event.slot].memory_factor = event.memory_factor
             self._resided_for = None
         elif isinstance(event, SubmissionFailed):
-            self.quarantine.add_failed(event.trace_id, event.content_id, now)
+            self._submissions.add_failed(event.trace_id, event.content_id, now)
         elif isinstance(event, SlotEvent):
             self.slots[event.slot].reconsider()
             self.slots[event.slot].take(event, now)

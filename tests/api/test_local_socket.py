@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from coeld.swarm.health.restarts import RESTARTS_MAX
+from coeld.swarm.health.attempts import RESTARTS_MAX
 from lab.daemons.agents import ROOT, UnixConnection, running, serving
 from lab.daemons.driver import free_ports
 from lab.waiting import WAIT_S

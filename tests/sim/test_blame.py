@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from coeld.errors import Unavailable
+from coeld.swarm.health.attempts import RESTARTS_MAX
 from coeld.swarm.health.quarantine import REFUSAL_S
-from coeld.swarm.health.restarts import RESTARTS_MAX
 from coeld.wire.deaths import REMEMBER_S, STOP_ATTEMPTS, WorkItem
 from lab.simulation.engine import EXHAUSTS_MEMORY, KILLS_RANKS
 from lab.simulation.serving import Answer, ServingSwarm, run

@@ -37,7 +37,7 @@ from coeld.agent.api.server.body_budget import (
 )
 from coeld.agent.api.server.gate import RESTRICTED, TENANT
 from coeld.agent.api.server.sockets import origin_of
-from coeld.agent.api.streaming import STREAMED, KeepAliveResponse
+from coeld.agent.api.streaming import STREAMED, KeepAliveResponse, SendChunk
 from coeld.agent.catalogue.models import Models
 from coeld.agent.catalogue.target_choice import Answers, TargetChoice
 from coeld.agent.queueing.request_queue import RequestQueue
@@ -145,18 +145,22 @@ class Answering:
             events = choice.generate(start, keep_alive_s, exchange.change_model)
         else:
             events = self._queue.generate(model.name, exchange.asks, keep_alive_s)
-        events = _limited(events, AnswerSize(exchange), context.reserve_answer)
-        if asked.stream:
-            try:
-                chunks = self._chunks(exchange, await anext(events), events)
-            except exchange.refusals_in_stream as exc:
-                self.counters["broken"] += 1
-                return Response(exchange.broken(exc), 200, STREAMED, exchange.media_type)
-            return KeepAliveResponse(chunks, exchange)
-        async with contextlib.aclosing(events):
+        take = partial(_take, exchange, AnswerSize(exchange), context.reserve_answer)
+        async with contextlib.AsyncExitStack() as unless_streamed:
+            unless_streamed.push_async_callback(events.aclose)
+            if asked.stream:
+                try:
+                    first = await anext(events)
+                    chunk = exchange.alive() if first is None else await take(first)
+                except exchange.refusals_in_stream as exc:
+                    self.counters["broken"] += 1
+                    return Response(exchange.broken(exc), 200, STREAMED, exchange.media_type)
+                unless_streamed.pop_all()
+                write = partial(self._stream, exchange, take, chunk, events)
+                return KeepAliveResponse(write, exchange)
             async for event in events:
                 if event is not None:
-                    exchange.take(event)
+                    await take(event)
         self.counters["completed"] += 1
         return JSONResponse(exchange.whole())
 
@@ -173,22 +177,26 @@ class Answering:
         exchange.asks = asks
         return self._queue.generate(model.name, asks, exchange.keep_alive_s)
 
-    async def _chunks(
-        self, exchange: Exchange, first: AnswerEvent | None, rest: Answers
-    ) -> AsyncIterator[bytes]:
-        """Stream an answer that begins with `first`, which is None while it waits."""
+    async def _stream(
+        self,
+        exchange: Exchange,
+        take: Callable[[AnswerEvent], Awaitable[bytes]],
+        first: bytes,
+        rest: Answers,
+        send: SendChunk,
+    ) -> None:
         end = "abandoned"
         try:
             async with contextlib.aclosing(rest):
-                yield exchange.alive() if first is None else exchange.take(first)
+                await send(first)
                 async for event in rest:
-                    if event is not None and (chunk := exchange.take(event)):
-                        yield chunk
+                    if event is not None and (chunk := await take(event)):
+                        await send(chunk)
             end = "completed"
-            yield exchange.end()
+            await send(exchange.end())
         except CoeldError as exc:
             end = "broken"
-            yield exchange.broken(exc)
+            await send(exchange.broken(exc))
         finally:
             self.counters[end] += 1
 
@@ -200,14 +208,13 @@ def context_of(request: Request) -> RequestContext:
     return RequestContext(ticket, tenant, for_answer(scope), RESTRICTED not in scope)
 
 
-async def _limited(events: Answers, size: AnswerSize, reserve_answer: ReserveAnswer) -> Answers:
+async def _take(
+    exchange: Exchange, size: AnswerSize, reserve_answer: ReserveAnswer, event: AnswerEvent
+) -> bytes:
     """Raises BadRequest, and Overloaded: the engine would not wait until memory is free."""
-    async with contextlib.aclosing(events):
-        async for event in events:
-            if event is not None:
-                size.add(event)
-                await reserve_answer(size.memory_bytes, False)
-            yield event
+    size.add(event)
+    await reserve_answer(size.memory_bytes, False)
+    return exchange.take(event)
 
 
 def for_model(

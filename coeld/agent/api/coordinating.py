@@ -30,6 +30,7 @@ from coeld.ids import ModelHash, NodeId
 from coeld.swarm.node import Node
 from coeld.wire.health import Condition
 from coeld.wire.ipc.failure import NO_MEMORY, Failure
+from coeld.wire.requests import Done, TokensSent
 
 T = TypeVar("T")
 SendFrame = Callable[[Frame], Awaitable[None]]
@@ -114,10 +115,17 @@ class Coordinating:
             self._engine.health.note(node, Condition.SILENT, "another member found it silent")
             client.watch(node, is_overdue=True)
         with ledger.assigned(entry, self._forwarder.me, order.prompt_tokens) as assignment:
-            async with contextlib.aclosing(protocol.framed(client.generate(order.ask))) as frames:
-                async for frame in frames:
-                    assignment.take(frame[0])
-                    await send(frame)
+            output: Frame = []
+            async with contextlib.aclosing(client.generate(order.ask)) as events:
+                async for event in events:
+                    assignment.take(event)
+                    if isinstance(event, protocol.Output):
+                        output.append(event)
+                    elif isinstance(event, TokensSent | Done):
+                        await send([*output, event])
+                        output = []
+                    else:
+                        await send([event])
 
     def _ready_client(self, order: ForwardedRequest) -> ModelClient:
         """Raises Unavailable."""

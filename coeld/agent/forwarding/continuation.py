@@ -8,6 +8,7 @@ answer's text would restore neither the sampler nor a grammar, and tokenizes dif
 
 from msgspec.structs import replace
 
+from coeld.agent.forwarding.protocol import Output
 from coeld.ids import NodeId
 from coeld.wire.requests import (
     Admitted,
@@ -30,6 +31,8 @@ class Continuation:
         self._has_begun = False
         self._is_admitted = False
         self.tokens: list[int] = []
+        self._output: list[AnswerEvent] = []
+        """This waits for its tokens. If they never come, the next coordinator repeats it."""
         self._prefill = PromptProgress(0)
         self._first_token_s: float | None = None
         self._last_event_s = 0.0
@@ -52,14 +55,17 @@ class Continuation:
     def interrupted(self, coordinator: NodeId) -> None:
         if len(self.tokens) > self._inherited:
             self._coordinators.append(coordinator)
-        self._inherited = len(self.tokens)
+        self._inherited, self._output = len(self.tokens), []
         if not self.tokens:
             self._first_token_s = None
         if self._is_admitted and self._stalled_since_s is None:
             self._stalled_since_s = self._last_event_s
 
-    def take(self, event: AnswerEvent, now_s: float) -> AnswerEvent | None:
-        """Return the event as the client is to see it, or None if it is not for the client."""
+    def take(self, event: AnswerEvent, now_s: float) -> list[AnswerEvent]:
+        """Return the events that the client is to see now."""
+        if isinstance(event, Output):
+            self._output.append(event)
+            return []
         self._last_event_s = now_s
         self._has_begun |= not isinstance(event, Admitted)
         if self._stalled_since_s is not None and not isinstance(event, Admitted):
@@ -69,7 +75,7 @@ class Continuation:
             case Admitted():
                 self._limits = replace(self._limits, prompt_crc=event.prompt_crc)
                 if self._is_admitted:
-                    return None
+                    return []
                 self._pin(event)
             case PromptProgress():
                 self._prefill = event
@@ -77,10 +83,11 @@ class Continuation:
                 self._first_token_s = now_s
             case TokensSent(tokens):
                 self.tokens += tokens
-                return None
+                output, self._output = self._output, []
+                return output
             case Done():
-                return self._whole(event, now_s)
-        return event
+                return [*self._output, self._whole(event, now_s)]
+        return [event]
 
     def _pin(self, admitted: Admitted) -> None:
         """Keep what the first coordinator has recalled, which another may not know."""

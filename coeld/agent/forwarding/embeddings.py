@@ -18,7 +18,6 @@ from coeld.ids import NodeId
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.summary import Prediction
 from coeld.wire.demand import Installed
-from coeld.wire.ipc.failure import Failure
 from coeld.wire.requests import Embedded
 
 START_S: Final = 120.0
@@ -74,12 +73,10 @@ class EncoderForwarder:
             if node == forwarder.me:
                 return await self._engine.embeddings.encode(order)
             body = protocol.encode(protocol.ForwardedTexts(order, tokens))
-            frames = forwarder.members.frames(Awaited(node), protocol.EMBED_PATH, body)
-            match [event async for frame in frames for event in frame]:
+            events = forwarder.members.events(Awaited(node), protocol.EMBED_PATH, body)
+            match [event async for event in events]:
                 case [Embedded() as found]:
                     return found
-                case [Failure() as failure]:
-                    raise failure.to_error()
         raise PeerGone("it sent no vectors")
 
 

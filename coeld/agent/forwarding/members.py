@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 import msgspec
 
 from coeld.agent.forwarding import protocol
-from coeld.agent.forwarding.protocol import Frame, LoadQuery, MemberLoad, SharedRecall
+from coeld.agent.forwarding.protocol import LoadQuery, MemberLoad, SharedRecall
 from coeld.agent.support.http_client import HttpConnection, HttpPeer
 from coeld.agent.support.tasks import aligned_delay_s, run_until
 from coeld.errors import FetchFailed, PeerError, PeerGone, PeerSlow
@@ -17,7 +17,9 @@ from coeld.ids import ModelHash, NodeId
 from coeld.swarm.perception.gossiping import Perception
 from coeld.wire.health import KEEP_S, STEP_S_MAX, Condition, HealthTable
 from coeld.wire.ipc.events import ShareRecall
+from coeld.wire.ipc.failure import Failure
 from coeld.wire.records import DeviceRecord
+from coeld.wire.requests import AnswerEvent, Embedded
 
 T = TypeVar("T")
 REPLY_BYTES_MAX: Final = 4096
@@ -99,8 +101,11 @@ class MemberCalls:
                 group.create_task(ask(member), name="member-load")
         return found
 
-    async def frames(self, member: Awaited, path: str, body: bytes) -> AsyncGenerator[Frame, None]:
-        """Send a request, and yield its frames. Closing cancels it. Raises PeerError."""
+    async def events(
+        self, member: Awaited, path: str, body: bytes
+    ) -> AsyncGenerator[AnswerEvent | Embedded, None]:
+        """Send a request, and yield its events. Closing cancels it. Raises PeerError, and the
+        error that the member sends."""
         received, last = bytearray(), None
         with self._noting_failure(member.node), self._connection(member.node) as connection:
             await self._in_time(member, self._begin(member.node, connection, path, body))
@@ -110,12 +115,15 @@ class MemberCalls:
                     raise PeerGone("the swarm has changed its key")
                 received += data
                 while (frame := protocol.take_frame(received)) is not None:
-                    if frame and isinstance(frame[-1], protocol.LastEvent):
-                        last = frame  # the response must end first, to keep the connection
-                    else:
-                        yield frame
+                    for event in frame:
+                        if isinstance(event, protocol.LastEvent):
+                            last = event  # the response must end first, to keep the connection
+                        else:
+                            yield event
         if last is None:
             raise PeerGone("it ended the answer early")
+        if isinstance(last, Failure):
+            raise last.to_error()
         yield last
 
     def share_recall(self, event: ShareRecall) -> None:

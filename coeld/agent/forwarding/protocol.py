@@ -6,8 +6,6 @@ frame with its `TokensSent` or `Done`, so the entry always knows from which toke
 empty frame is a *beat*: it shows that the coordinator's agent and engine are alive.
 """
 
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
 from typing import Annotated, Final
 
 import msgspec
@@ -21,14 +19,14 @@ from coeld.wire.demand import Counter
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.records import Node
 from coeld.wire.requests import (
-    Admitted,
     AnswerEvent,
-    DecodeProgress,
+    Arguments,
+    CallBegun,
     Done,
     Embedded,
     GenerationRequest,
-    PromptProgress,
-    TokensSent,
+    Reasoning,
+    TextDelta,
 )
 
 GENERATE_PATH: Final = "/generate"
@@ -45,6 +43,7 @@ BEATS_PER_DEADLINE: Final = 4
 
 Digests = Annotated[tuple[str, ...], Meta(max_length=DIGESTS_MAX)]
 Frame = list[AnswerEvent | Embedded | Failure]
+Output = TextDelta | Reasoning | CallBegun | Arguments
 LastEvent = Done | Embedded | Failure
 
 
@@ -103,20 +102,6 @@ def can_carry(ask: GenerationRequest) -> bool:
     except (OverflowError, ValueError, RecursionError):
         return False
     return True
-
-
-async def framed(events: AsyncGenerator[AnswerEvent, None]) -> AsyncGenerator[Frame, None]:
-    """Group the events of a relayed request."""
-    output: Frame = []
-    async with aclosing(events):
-        async for event in events:
-            if isinstance(event, Admitted | PromptProgress | DecodeProgress):
-                yield [event]
-                continue
-            output.append(event)
-            if isinstance(event, TokensSent | Done):
-                yield output
-                output = []
 
 
 def encode_frame(events: Frame) -> bytes:

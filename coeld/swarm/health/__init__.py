@@ -11,7 +11,7 @@ Each row of the table in docs/architecture.md, "What happens at a failure", has 
 | its relapses | `relapses`, `probation` | how long a failed device is left out, and its test |
 | the deaths of engines | coeld.wire.deaths | which requests to stop |
 | its own deaths | `own_deaths` | which of them count against the device |
-| the entry | `restarts`, `quarantine` | how often a request waits, and which to refuse in advance |
+| the entry | `attempts`, `quarantine` | whether a request is tried again, waits or is refused |
 
 The engine applies the two modules in coeld.wire too, so they lie below this package. Membership is
 part of the gossip protocol.

@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Final
 
-from coeld.swarm.health.quarantine import Quarantine
+from coeld.swarm.health.quarantine import SubmissionLog
 from coeld.swarm.health.relapses import Relapses
 from coeld.swarm.perception.gossiping import Perception
 from coeld.wire.deaths import DEATHS_MAX, REMEMBER_S, Death, Deaths, fatal_requests
@@ -42,8 +42,10 @@ class _Entry:
 
 
 class OwnDeaths:
-    def __init__(self, perception: Perception, relapses: Relapses, quarantine: Quarantine) -> None:
-        self._perception, self._relapses, self._quarantine = perception, relapses, quarantine
+    def __init__(
+        self, perception: Perception, relapses: Relapses, submissions: SubmissionLog
+    ) -> None:
+        self._perception, self._relapses, self._submissions = perception, relapses, submissions
         self._entries: list[_Entry] = []
         self.keeps_dying = False
 
@@ -67,7 +69,7 @@ class OwnDeaths:
         elsewhere = {item.trace_id for r in others for death in r.all_deaths for item in death}
         for entry in self._entries:
             entry.is_shared |= not entry.trace_ids.isdisjoint(elsewhere)
-        contents = {each.trace_id: each.content_id for each in self._quarantine.all_failed()}
+        contents = {each.trace_id: each.content_id for each in self._submissions.all_failed()}
         own = {trace for e in self._entries if e.points_at_device for trace in e.trace_ids}
         self.keeps_dying = len({contents[trace] for trace in own & contents.keys()}) > 1
         culprits = {*fatal_requests([self.latest(has_crashed=True), *(r.deaths for r in others)])}

@@ -7,11 +7,12 @@ one dying device would get requests refused that the others can answer.
 """
 
 import hashlib
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from coeld.errors import EngineGone, FatalRequest
+from coeld.errors import CoeldError, EngineGone, FatalRequest
 from coeld.ids import ModelHash
 from coeld.swarm.perception.gossiping import Perception
 from coeld.wire.deaths import (
@@ -23,6 +24,7 @@ from coeld.wire.deaths import (
     FailedSubmissions,
 )
 from coeld.wire.fair_queue import NO_TICKET
+from coeld.wire.records import DeviceRecord
 from coeld.wire.requests import GenerationRequest
 
 REQUESTS_MAX: Final = 256
@@ -35,14 +37,12 @@ class _Failure(NamedTuple):
     at: float
 
 
-class Quarantine:
+class SubmissionLog:
+    """Keeps the failed submissions that this device gossips."""
+
     def __init__(self, perception: Perception) -> None:
         self._perception = perception
-        self._fatal_until: dict[bytes, float] = {}
         self._failures: list[_Failure] = []
-
-    def add_fatal(self, model: ModelHash, ask: GenerationRequest, now: float) -> None:
-        self._fatal_until[_digest(model, ask)] = now + REMEMBER_S
 
     def add_failed(self, trace_id: int, content: int, now: float) -> None:
         is_repeated = any(each.content_id == content for each in self.all_failed())
@@ -63,15 +63,26 @@ class Quarantine:
         theirs = (each for record in others for each in record.relapses.failed_submissions)
         return [*(each.submission for each in self._failures), *theirs]
 
-    def check(self, model: ModelHash, ask: GenerationRequest, now: float) -> None:
-        """Raises FatalRequest and EngineGone."""
+
+class Quarantine:
+    """Judges the requests that arrive at this entry."""
+
+    def __init__(self) -> None:
+        self._fatal_until: dict[bytes, float] = {}
+
+    def add_fatal(self, model: ModelHash, ask: GenerationRequest, now: float) -> None:
+        self._fatal_until[_digest(model, ask)] = now + REMEMBER_S
+
+    def refusal(
+        self, model: ModelHash, ask: GenerationRequest, records: Sequence[DeviceRecord], now: float
+    ) -> CoeldError | None:
         latest = [*self._fatal_until.items()][-REQUESTS_MAX:]
         self._fatal_until = {digest: until for digest, until in latest if now < until}
         if self._fatal_until and _digest(model, ask) in self._fatal_until:
-            raise FatalRequest
-        refused = {each.content_id for each in self.all_failed() if each.refuses}
-        if refused and content_id(model, ask) in refused:
-            raise EngineGone(STOPPED)
+            return FatalRequest()
+        failed = (each for record in records for each in record.relapses.failed_submissions)
+        refused = {each.content_id for each in failed if each.refuses}
+        return EngineGone(STOPPED) if refused and content_id(model, ask) in refused else None
 
 
 def content_id(model: ModelHash, ask: GenerationRequest) -> int:

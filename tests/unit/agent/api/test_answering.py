@@ -32,7 +32,10 @@ def stream(kind: Any, *says: AnswerEvent | Exception) -> tuple[int, list[bytes]]
         request = Request({"type": "http", "headers": []}, receive)
         answers = Answering(Models(), Models(*says))
         response = await answers.at("/", kind).endpoint(request)
-        return response.status_code, [chunk async for chunk in response.body_iterator if chunk]
+        sent = asyncio.Queue[dict[str, Any]]()
+        await response(request.scope, receive, sent.put)
+        bodies = (sent.get_nowait().get("body") for _ in range(sent.qsize()))
+        return response.status_code, [*filter(None, bodies)]
 
     return asyncio.run(main())
 
