@@ -52,10 +52,12 @@ class ImageFile:
         pixels_max: int,
         worker: OnDemandWorker,
         sizes: Mapping[bytes, Size] = MappingProxyType({}),
+        cache_scope: bytes = b"",
     ) -> None:
-        """`sizes` spares the worker the files with these checksums."""
+        """`sizes` spares the worker the files with these checksums. A checksum includes the
+        client, so that the time of a request does not show what another client has sent."""
         self._data, self.vision, self._worker = data, vision, worker
-        self.checksum = hashlib.sha256(data).digest()
+        self.checksum = hashlib.sha256(data).digest() + cache_scope
         self.size = sizes.get(self.checksum) or worker.call(MeasureImage(data), tuple[int, int])
         self.tiling = tiling_of(vision.tower, self.size, pixels_max)
         self.digest = self.checksum + f"{vision.graph.sha256} {self.tiling.sizes}".encode()
@@ -129,7 +131,7 @@ class Images:
         pixels_max = ask.relayed.image_pixels_max if ask.relayed else self.pixels_max
         for mark, data in ask.images.items():
             try:
-                files[mark] = self._checked(data, pixels_max)
+                files[mark] = self._checked(data, pixels_max, ask.cache_scope)
             except BadRequest as exc:
                 if mark in new:
                     which = f"image {new.index(mark) + 1}" if len(new) > 1 else "the image"
@@ -160,10 +162,12 @@ class Images:
         """Answer another device's request, in any thread. Raises PeerError."""
         return serve(self.encoder, self.vision, request)
 
-    def _checked(self, data: bytes, pixels_max: int) -> ImageFile:
+    def _checked(self, data: bytes, pixels_max: int, cache_scope: bytes) -> ImageFile:
         if (vision := self.vision) is None:
             raise BadRequest(f"this device lacks the vision encoder of {self._manifest.name}.")
-        file = ImageFile(data, vision, pixels_max, self.encoder.worker, self._decodable)
+        file = ImageFile(
+            data, vision, pixels_max, self.encoder.worker, self._decodable, cache_scope
+        )
         if file.checksum not in self._decodable:
             file.tile(0)
             self._decodable[file.checksum] = file.size

@@ -43,6 +43,19 @@ def test_a_grammar_is_compiled_while_another_requests_image_is_decoded(store, mo
     assert isinstance(engine.end_of("image"), ChunksDone)
 
 
+def test_only_the_same_client_is_spared_the_check_of_an_image(store, monkeypatch) -> None:
+    decoded, decode = [], ImageFile._decoded
+    monkeypatch.setattr(ImageFile, "_decoded", lambda file: decoded.append(file) or decode(file))
+    images, counts = opened(store).text.images, []
+    for tenant in 1, 1, 3:
+        messages = (Message(role="user", content=MARKS[0]),)
+        images.read(
+            GenerationRequest(messages=messages, images={MARKS[0]: IMAGES[0]}, tenant=tenant)
+        )
+        counts.append(len(decoded))
+    assert counts == [1, 1, 2]
+
+
 def test_the_encoder_takes_its_part_of_a_set_budget_until_it_is_idle(store) -> None:
     model = opened(store, share=1.001)
     model._options, offloader = msgspec.structs.replace(OPTIONS, budget_mb=1), model.offloader
