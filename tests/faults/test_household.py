@@ -1,7 +1,6 @@
 """A coding agent and a voice assistant share three daemons with trained Granite."""
 
 import json
-import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
 
@@ -12,7 +11,6 @@ from lab.daemons.driver import GRANITE, Device
 
 pytestmark = [pytest.mark.slow, pytest.mark.swarm, pytest.mark.model]
 
-DEPLOYED = tomllib.loads((driver.ROOT / "deploy/agent.toml").read_text())["engine"]
 FILES = "\n".join(f"src/part_{n}.py defines load_{n} and is tested." for n in range(110))
 AGENT = [
     {"role": "system", "content": f"You are a coding agent. The repository has:\n{FILES}"},
@@ -66,7 +64,7 @@ def start(devices: list[Device]) -> None:
 def devices(granite_store, tmp_path):
     devices = driver.divided_swarm(tmp_path, 3, threads=1)
     for device in devices:
-        device.set(engine=DEPLOYED)
+        device.set(engine={"prefix_cache_disk_mb": 2000})
     yield devices
     driver.stop(devices)
 
