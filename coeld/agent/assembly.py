@@ -20,6 +20,7 @@ from coeld.agent.joining.membership import Membership
 from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.agent.repair.relapse_file import RelapseFile
 from coeld.agent.repair.self_repair import SelfRepair
+from coeld.agent.support.account_check import AccountCheck
 from coeld.agent.weights.transfers import Transfers
 from coeld.diagnosis.releases import protocol_split
 from coeld.host.cgroups import core_share, cpu_mask, usable_cores
@@ -43,6 +44,7 @@ from coeld.swarm.events import (
     Tick,
 )
 from coeld.swarm.node import Node, NodeConfig
+from coeld.trust.accounts import LocalAccounts
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.records import MeasuredLink
 
@@ -61,6 +63,7 @@ class Parts:
         """Open the ports for other devices. Raises StartError."""
         self.device, self.members, self.identity = device, members, identity
         self.inbox: asyncio.Queue[Event] = asyncio.Queue()
+        self.accounts = AccountCheck(LocalAccounts(str(device.where.socket)))
         self.reach = self._open_endpoint()
 
     @property
@@ -71,7 +74,7 @@ class Parts:
     def _open_endpoint(self) -> Endpoint:
         device, me = self.device, self.identity
         if self.members.key is None:
-            return PlainEndpoint(device.config, me.node)
+            return PlainEndpoint(device.config, me.node, self.accounts)
         from coeld.agent.joining.encrypted import EncryptedEndpoint
 
         folder = device.where.state_dir
@@ -81,8 +84,10 @@ class Parts:
         """`on_clone` is called if an older device has this identity. Raises StartError."""
         me, incarnation = self.identity.node, self.identity.incarnation
         config, device, rng = self.config, self.device, Random()
-        credentials = self.reach.credentials
-        self.bus = ControlBus(config, me, incarnation, self.deliver, rng, credentials, on_clone)
+        credentials, accounts = self.reach.credentials, self.reach.accounts
+        self.bus = ControlBus(
+            config, me, incarnation, self.deliver, rng, credentials, on_clone, accounts
+        )
         self.relapses = RelapseFile(device.where.state_dir, me)
         relapses = await asyncio.to_thread(self.relapses.read)
         await self.bus.start()
@@ -199,6 +204,7 @@ def _engine_options(reach: Endpoint, me: NodeId, where: Places) -> EngineOptions
         host=host,
         port=port,
         credentials=str(reach.credentials.path) if reach.credentials else "",
+        accounts_socket=str(where.socket) if reach.accounts else "",
         calibration=str(where.state_dir / "calibration.json"),
         budget_mb=config.memory.budget_mb,
         disk_reserve_bytes=config.device.disk_reserve_bytes,

@@ -249,6 +249,7 @@ def _http_api(parts: Parts, reporter: StatusReporter) -> HttpApi:
         reporter.status,
         parts.config.api.origins,
         keys,
+        parts.accounts,
         responses,
         lambda: map(api_url, parts.node.perception.present()),
         [*members.routes, *pausing.routes(device.pause), *watched],

@@ -33,6 +33,7 @@ from coeld.engine.serving.slot import EngineSlot, SlotServices
 from coeld.engine.serving.text_encoders import TextEncoders
 from coeld.host.heap import give_memory_back, resident_bytes
 from coeld.ids import NodeId
+from coeld.trust.accounts import LocalAccounts
 from coeld.wire.demand import SLOTS_MAX
 from coeld.wire.health import HealthTable
 from coeld.wire.ipc.commands import (
@@ -73,7 +74,8 @@ class Engine:
         self._link = link
         self._store = WatchedStore(Path(options.store_dir))
         self._trust = TlsTrust(options.credentials) if options.credentials else None
-        self._server = PeerServer(options.host, options.port, self._trust)
+        accounts = LocalAccounts(options.accounts_socket) if options.accounts_socket else None
+        self._server = PeerServer(options.host, options.port, self._trust, accounts)
         self._slots: list[EngineSlot] = []
         self._activity = Activity()
         self._embeddings = TextEncoders(self._store, link.send, self._activity)

@@ -27,6 +27,7 @@ from amqtt.session import Session
 
 from coeld.agent.bus.patches import Subscriptions, deliver_now
 from coeld.agent.bus.topics import Card, Topics, node_of_client
+from coeld.agent.support.account_check import AccountCheck
 from coeld.agent.support.tasks import run_until
 from coeld.errors import FrameError, StartError
 from coeld.host.tcp import listen
@@ -84,9 +85,11 @@ class EmbeddedBroker:
         met: Callable[[Card], None],
         lost: Callable[[str], None],
         read_card: Callable[[str, bytes], Card] = lambda _topic, will: Card.decode(will),
+        accounts: AccountCheck | None = None,
     ) -> None:
-        """With an empty `host` it does not listen itself, and `protocol` serves connections."""
-        self._host = host
+        """With an empty `host` it does not listen itself, and `protocol` serves connections.
+        With `accounts`, it serves only the clients that pass that check."""
+        self._host, self._accounts = host, accounts
         self._rules = {"topics": topics, "met": met, "lost": lost, "read_card": read_card}
         self._broker: Broker | None = None
         self._server: asyncio.Server | None = None
@@ -156,13 +159,13 @@ class EmbeddedBroker:
 
     async def _serve(self, stream: asyncio.StreamReader, out: asyncio.StreamWriter) -> None:
         """Serve one client until its connection ends."""
-        assert self._broker is not None
-        reader, writer = _Reader(stream), _Writer(out)
-        if len(self._transports) >= CLIENTS_MAX:
+        reader, writer, sock = _Reader(stream), _Writer(out), out.get_extra_info("socket")
+        admitted = self._accounts is None or await self._accounts.admits_caller(sock)
+        if not admitted or self._broker is None or len(self._transports) >= CLIENTS_MAX:
             self.refused += 1
             out.transport.abort()
             return
-        out.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._transports.add(out.transport)
         try:
             await self._broker.external_connected(reader, writer, "default")
@@ -262,8 +265,8 @@ class _Writer(StreamWriterAdapter):  # type: ignore[misc]
 class Rules(BaseAuthPlugin, BaseTopicPlugin):  # type: ignore[misc]
     """This amqtt plugin decides who may connect and subscribe, and reports who comes and goes.
 
-    Any client that gets here may connect (in an encrypted swarm only its devices do:
-    coeld.trust.listener), but it may leave only its own will, and subscribe only to this swarm.
+    Any client that gets here may connect (coeld.trust.listener or coeld.trust.accounts has admitted
+    it), but it may leave only its own will, and subscribe only to this swarm.
     """
 
     @dataclass

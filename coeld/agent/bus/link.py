@@ -19,11 +19,18 @@ from typing import Any, Final, cast
 import aiomqtt
 
 from coeld.agent.bus import link_errors
-from coeld.agent.bus.patches import close, connect_through_adapter, limit_client, write_while_open
+from coeld.agent.bus.patches import (
+    check_connection,
+    close,
+    connect_through_adapter,
+    limit_client,
+    write_while_open,
+)
 from coeld.agent.bus.topics import Topics, client_id
 from coeld.agent.support.tasks import wait_at_most
 from coeld.ids import NodeId
 from coeld.settings.network import Broker
+from coeld.trust.accounts import LocalAccounts
 from coeld.wire.messages import MESSAGE_BYTES_MAX
 
 KEEP_ALIVE_S: Final = 5
@@ -61,8 +68,10 @@ class BrokerLink:
         rng: Random,
         external: Broker | None = None,
         tls: Callable[[], ssl.SSLContext | None] = lambda: None,
+        accounts: LocalAccounts | None = None,
     ) -> None:
-        """`card` and `tls` are called at each attempt, because both can change."""
+        """`card` and `tls` are called at each attempt, because both can change. With `accounts`,
+        nothing is sent to a broker of any other account."""
         self.number = number
         self.address = address
         self.external = external
@@ -80,7 +89,7 @@ class BrokerLink:
         self._topics = topics
         self._me = me
         self._card = card
-        self._tls = tls
+        self._tls, self._accounts = tls, accounts
         self._on_message = on_message
         self._on_change = on_change
         self._rng = rng
@@ -187,6 +196,8 @@ class BrokerLink:
         write_while_open(client)
         if "%" in self.address[0]:
             connect_through_adapter(client, self.address)
+        if self._accounts:
+            check_connection(client, self._accounts.check_listener)
         try:
             await self._open(client)
             topics = self._topics.subscriptions(self._me)

@@ -7,6 +7,7 @@ from aiomqtt.exceptions import MqttConnectError
 
 from coeld.diagnosis.advice import REJOIN
 from coeld.settings.network import ENCODE_PASSWORD
+from coeld.trust.accounts import NOT_LOCAL
 
 CERTIFICATE_FAULTS: Final = {
     "IP address mismatch": "An IP address counts only in subjectAltName, not as the CN. Issue a "
@@ -49,6 +50,11 @@ def explain_neighbour(exc: aiomqtt.MqttError) -> str:
     """Explain a failed connection to another device's embedded broker."""
     if isinstance(exc, MqttConnectError):
         return "It is in a swarm of another name. Set swarm.name to the same on all devices."
+    if NOT_LOCAL in str(exc):
+        return (
+            "It belongs to another account or machine, and this device has no swarm key. To form a "
+            "swarm with it, run `coeld invite` on one, then `coeld join CODE` on the other."
+        )
     if _is_distrusted(exc):
         return f"It has another key. {REJOIN}"
     return (

@@ -38,6 +38,7 @@ from coeld.agent.bus.link import BrokerLink
 from coeld.agent.bus.rejections import Rejections
 from coeld.agent.bus.repeats import Repeats
 from coeld.agent.bus.topics import Card, Topics, node_of_client
+from coeld.agent.support.account_check import AccountCheck
 from coeld.agent.support.tasks import aligned_delay_s
 from coeld.errors import FrameError, StartError
 from coeld.host.address import parse_ip, resolve
@@ -79,9 +80,11 @@ class ControlBus:
         rng: Random,
         credentials: "Credentials | None" = None,
         give_way: Callable[[], None] = lambda: None,
+        accounts: AccountCheck | None = None,
     ) -> None:
-        """`give_way` is called if an older device has the same identity."""
-        self._credentials = credentials
+        """`give_way` is called if an older device has the same identity. With `accounts`, the
+        embedded broker's clients and the neighbours' brokers must pass that check."""
+        self._credentials, self._accounts = credentials, accounts
         self._give_way = give_way
         self._started_ns = time.time_ns()
         self._swarm = config.swarm
@@ -128,7 +131,8 @@ class ControlBus:
         if self._swarm.embedded:
             listens_at = "" if self._credentials else self._network.host
             calls = self._on_client_connected, self._on_client_gone, self._read_card
-            broker = EmbeddedBroker(listens_at, self._network.mqtt_port, self._topics, *calls)
+            port = self._network.mqtt_port
+            broker = EmbeddedBroker(listens_at, port, self._topics, *calls, self._accounts)
             await broker.start()
             self._broker = broker
 
@@ -313,7 +317,10 @@ class ControlBus:
         number = next(self._numbers)
         calls = self._card, self._receive, self._on_link_changed
         tls = partial(self._tls_for, external)
-        link = BrokerLink(number, address, self._topics, self._me, *calls, self._rng, external, tls)
+        accounts = self._accounts.rule if self._accounts and not external else None
+        link = BrokerLink(
+            number, address, self._topics, self._me, *calls, self._rng, external, tls, accounts
+        )
         self._links[address] = link
         self._tasks[address] = self._group.create_task(
             self._run_link(link, give_up_s), name=f"mqtt-link-{number}"

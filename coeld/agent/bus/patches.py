@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import select
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import aiomqtt
@@ -110,6 +110,22 @@ def connect_through_adapter(client: aiomqtt.Client, address: Address) -> None:
                 raise TimeoutError("timed out")
             check_connected(sock)
             sock.settimeout(paho.connect_timeout)
+            on_error.pop_all()
+            return sock
+
+    paho._create_socket_connection = connect  # type: ignore[method-assign]
+
+
+def check_connection(client: aiomqtt.Client, check: Callable[[socket.socket], None]) -> None:
+    """Call `check` in the thread that connects, before anything is sent. It raises OSError to end
+    the attempt."""
+    paho = client._client
+    unchecked = paho._create_socket_connection
+
+    def connect() -> socket.socket:
+        with contextlib.ExitStack() as on_error:
+            sock: socket.socket = on_error.enter_context(unchecked())
+            check(sock)
             on_error.pop_all()
             return sock
 

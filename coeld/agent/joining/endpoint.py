@@ -1,8 +1,8 @@
 """Defines how other devices reach this one.
 
 A device with a swarm's key serves members only, through one encrypted port (`encrypted.py`). One
-without a key serves anybody, at one address with a port for each purpose. That address is the
-loopback unless `network.allow_unencrypted` says that the network is trusted.
+without a key has one address, with a port for each purpose. It listens on loopback, and talks only
+to local accounts (coeld.trust.accounts), unless `network.allow_unencrypted` lets it trust anybody.
 """
 
 import asyncio
@@ -13,11 +13,13 @@ from typing import TYPE_CHECKING, Final
 from msgspec import structs
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from coeld.agent.api.server import sockets
 from coeld.agent.bus.mqtt import ControlBus
 from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.paths.link_monitor import LinkMonitor
+from coeld.agent.support.account_check import AccountCheck
 from coeld.agent.support.http_client import HttpPeer
 from coeld.agent.weights.exchange import BlobServer
 from coeld.host.address import is_absent
@@ -28,6 +30,7 @@ from coeld.settings.config import Config
 from coeld.settings.network import is_loopback
 from coeld.swarm.events import EngineStarted
 from coeld.trust import BURST_BYTES_MAX
+from coeld.trust.accounts import NOT_LOCAL
 from coeld.wire.records import DeviceRecord
 from coeld.wire.status_network import NetworkStatus
 
@@ -49,6 +52,8 @@ class Endpoint:
     `run` it in a task, and `close` it at the end."""
 
     credentials: "Credentials | None" = None
+    accounts: AccountCheck | None = None
+    """If this is set, the other end of every connection to or from a device must pass it."""
     config: Config
     """Includes the address at which this device is reached, and its swarm's name."""
     blob_port: int
@@ -72,7 +77,8 @@ class Endpoint:
 
     def peer(self, record: DeviceRecord) -> HttpPeer:
         """Return the HTTP server of another device."""
-        return HttpPeer(record.host, record.blob_port, node=record.origin, name=record.name)
+        address, accounts = (record.host, record.blob_port), self.accounts
+        return HttpPeer(*address, node=record.origin, name=record.name, accounts=accounts)
 
     async def run(self, weights: BlobServer, bus: ControlBus, engine: EngineClient) -> None:
         """Serve other devices until cancelled."""
@@ -95,9 +101,10 @@ class Endpoint:
 class PlainEndpoint(Endpoint):
     """Connects a device that has no key, without encryption."""
 
-    def __init__(self, config: Config, me: NodeId) -> None:
+    def __init__(self, config: Config, me: NodeId, accounts: AccountCheck) -> None:
         """Raises StartError."""
         network = config.network
+        self.accounts = None if network.allow_unencrypted else accounts
         if not network.allow_unencrypted and not is_loopback(network.host):
             network = structs.replace(network, host=LOOPBACK)
         self.config, self._me = structs.replace(config, network=network), me
@@ -117,7 +124,8 @@ class PlainEndpoint(Endpoint):
     async def run(self, weights: BlobServer, bus: ControlBus, engine: EngineClient) -> None:
         weights.app.add_route("/burst", discard_burst, ["PUT"])
         async with asyncio.TaskGroup() as group:
-            blobs = sockets.serve(weights.app, [self._blobs], half_close=False)
+            app = _guarded(weights.app, self.accounts) if self.accounts else weights.app
+            blobs = sockets.serve(app, [self._blobs], half_close=False)
             group.create_task(blobs, name="blobs")
             if uses_mdns(self.config):
                 await import_in_thread("coeld.agent.bus.discovery")
@@ -129,6 +137,15 @@ class PlainEndpoint(Endpoint):
 
     def close(self) -> None:
         self._blobs.close()
+
+
+def _guarded(app: ASGIApp, accounts: AccountCheck) -> ASGIApp:
+    async def enter(scope: Scope, receive: Receive, send: Send) -> None:
+        admitted = await accounts.admits_caller(scope["state"]["socket"])
+        inner = app if admitted else Response(NOT_LOCAL, 403, {"Connection": "close"})
+        await inner(scope, receive, send)
+
+    return enter
 
 
 async def discard_burst(request: Request) -> Response:

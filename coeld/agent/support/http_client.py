@@ -17,12 +17,14 @@ from typing import Final, cast
 
 import h11
 
+from coeld.agent.support.account_check import AccountCheck
 from coeld.errors import FetchFailed
 from coeld.host.async_tcp import connect
 from coeld.host.retransmission import LOSSES, tune
 from coeld.host.tcp import Address
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
+from coeld.trust.accounts import NOT_LOCAL
 from coeld.wire.health import DISK_STALL_S
 
 CONNECT_S: Final = 3.0
@@ -55,6 +57,8 @@ class HttpPeer:
     locate: Callable[[], Address | None] | None = field(default=None, compare=False)
     """Returns the address on the path in use, which replaces the announced `host` and `port`; None
     while the paths are being tried."""
+    accounts: AccountCheck | None = field(default=None, compare=False)
+    """If this is set, nothing is sent to a listener that does not pass it."""
 
     def __str__(self) -> str:
         return self.name or joined_address(self.host, self.port)
@@ -245,6 +249,8 @@ class HttpConnection:
             raise OSError(f"not a host name: {exc}") from exc
         if peer.owns and not peer.owns(transport.get_extra_info("ssl_object").getpeercert(True)):
             raise OSError("another device answers at its address")
+        if peer.accounts and not await peer.accounts.admits_listener(self._stream.socket):
+            raise PermissionError(NOT_LOCAL)
 
     async def _send(self, request: h11.Request, body: bytes | None) -> h11.Response:
         if not (stream := self._stream) or stream.transport.is_closing():

@@ -269,4 +269,5 @@ class IncomingCalls:
                 onward.sock, AGENT_DEADLINES * self._local.peers.deadline_s, select.POLLOUT
             ):
                 raise PeerSlow("no connection before the deadline")
+            self._local.peers.introduction.check_listener(onward.sock)
             relay(self._connection, onward)

@@ -306,7 +306,8 @@ class EngineSlot:
 
     def _read_model(self, manifest: Manifest) -> OpenModel:
         options, services = self._options, self._services
-        introduction = Introduction(options.swarm, manifest.hash, options.node, services.trust)
+        trust, accounts = services.trust, services.server.accounts
+        introduction = Introduction(options.swarm, manifest.hash, options.node, trust, accounts)
         peers = Peers(introduction, services.health.deadline_s, services.paths, services.health)
         with pausing(self._send):  # a vocabulary may be read
             return OpenModel(

@@ -29,6 +29,8 @@ class EngineOptions(EngineSettings, frozen=True, kw_only=True):
     """This file keeps the measured speeds; the prefix cache lies beside it."""
     credentials: str = ""
     """This file holds the device's certificate and key. Without one, nothing is encrypted."""
+    accounts_socket: str = ""
+    """If this is set, peers must belong to an account that may use the unix socket at this path."""
     work_log_fd: int | None = None
     """The engine inherits this memory file; see coeld.engine.model.work_log."""
 

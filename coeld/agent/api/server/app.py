@@ -38,6 +38,7 @@ from coeld.agent.api.stored_responses import StoredResponses
 from coeld.agent.catalogue.installer import Installer
 from coeld.agent.catalogue.models import Models, model_name
 from coeld.agent.queueing.request_queue import RequestQueue
+from coeld.agent.support.account_check import AccountCheck
 from coeld.diagnosis.checks import checks
 from coeld.errors import CoeldError, Overloaded
 from coeld.wire.demand import Installed
@@ -74,6 +75,7 @@ class HttpApi:
         status: Callable[..., Awaitable[DaemonStatus]],
         origins: Sequence[str],
         keys: Keys,
+        accounts: AccountCheck,
         responses: StoredResponses,
         member_urls: Callable[[], Iterable[str | None]],
         more: Sequence[Route] = (),
@@ -122,7 +124,7 @@ class HttpApi:
             },
         )
         limited = RequestLimit(app, self._refuse)
-        self.app = entrance(limited, Gate(limited, origins, keys))
+        self.app = entrance(limited, Gate(limited, origins, keys, accounts))
 
     # Endpoints
 

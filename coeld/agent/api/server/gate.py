@@ -1,8 +1,10 @@
 """Controls access over TCP and through proxies. The unix socket is private by its file's mode.
 
 - Whoever brings a key may, from anywhere, also a web page: no page of strangers knows one.
-- Without a key only this machine may, and only by its names: a web page can make a browser look up
-  the page's own name as 127.0.0.1 and then talk to local servers as if it were one of their pages
+- Without a key only this machine may, and only with an account that may use the unix socket. A
+  proxy has an account of its own, so its clients need a key even if it adds no header.
+- Such a request must use one of this machine's names: a web page can make a browser look up the
+  page's own name as 127.0.0.1 and then talk to local servers as if it were one of their pages
   (DNS rebinding); the Host header gives it away.
 - Any page may post plain text to any server, though not read the answer; the Origin header gives
   that away. Pages of this machine, desktop apps and those of api.origins may ask.
@@ -10,8 +12,8 @@
   its network may use those three routes without one; they compute nothing and say little.
 - Models are installed and removed only with a key made for it, or without any key by programs and
   pages of this machine. A page of api.origins is not one of these.
-- Devices are invited and phones get keys only with an owner key, also from this machine: any of its
-  users can reach the port. Only the unix socket makes such a key, or any key with further rights.
+- Devices are invited and phones get keys only with an owner key, also from this machine. Only the
+  unix socket makes such a key, or any key with further rights.
 """
 
 import asyncio
@@ -29,11 +31,14 @@ from coeld.agent.api.failures import for_path, plain
 from coeld.agent.api.server.keys import Keys
 from coeld.agent.api.server.nearby import is_nearby
 from coeld.agent.api.server.sockets import Caller, caller_of, unmapped
+from coeld.agent.support.account_check import AccountCheck
 
 NAMES: Final = frozenset(
     ("127.0.0.1", "::1", "localhost", "host.docker.internal", "host.containers.internal")
 )
 """This machine has these names, on it and in its containers. Nobody else can own them."""
+OWN: Final = Caller.SOCKET, Caller.LOCAL
+"""These callers need no key."""
 WRONG_KEY_S: Final = 1.0
 """The answer to a wrong key is delayed this long."""
 PREFLIGHT_S: Final = 600
@@ -62,22 +67,29 @@ OLLAMA_AGENT: Final = "ollama/"
 """Ollama's command has this User-Agent, and its Python and JavaScript libraries do not. It hides
 the text of a 401, and asks the user to sign in to ollama.com."""
 GET_KEY: Final = "`coeld key add NAME`, on any member, prints one to send as API key."
+JOIN_GROUP: Final = (
+    "A user of this device needs no key as a member of the group that owns the daemon's socket. "
+    "For the service: `sudo usermod -aG coeld USER`. Never add a proxy's account."
+)
 
 
 class Gate:
     """Lets a request pass, or refuses it with an error that says what would let it."""
 
-    def __init__(self, app: ASGIApp, origins: Iterable[str], keys: Keys) -> None:
-        self._app, self._keys = app, keys
+    def __init__(
+        self, app: ASGIApp, origins: Iterable[str], keys: Keys, accounts: AccountCheck
+    ) -> None:
+        self._app, self._keys, self._accounts = app, keys, accounts
         self._origins = [*map(origin_pattern, origins)]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = Headers(scope=scope)
-        if self._is_discovery(scope, headers):
+        caller = await self._caller(scope, headers)
+        if self._is_discovery(scope, headers, caller):
             await self._app({**scope, ANONYMOUS: True, RESTRICTED: True}, receive, send)
             return
         asked = headers.get("access-control-request-method") if scope["method"] == "OPTIONS" else ""
-        refusal = await self._refusal(scope, headers, preflight=bool(asked))
+        refusal = await self._refusal(scope, headers, caller, preflight=bool(asked))
         if scope["path"] in OWNER_PATHS and not (refusal or asked):
             if any(map(self._keys.owns, _keys_in(headers))):
                 scope = {**scope, BY_OWNER: True}
@@ -88,7 +100,7 @@ class Gate:
         origin = headers.get("origin")
         if origin is not None and (self._keys.names or not refusal):
             send = _readable_by(origin, send)
-        if not self._manages(scope, headers):
+        if not self._manages(scope, headers, caller):
             scope = {**scope, RESTRICTED: True}
         if key := next(filter(self._keys.opens, _keys_in(headers)), None):
             scope = {**scope, TENANT: self._keys.tenant_of(key)}
@@ -99,24 +111,35 @@ class Gate:
         else:
             await self._app(scope, receive, send)
 
-    def _manages(self, scope: Scope, headers: Headers) -> bool:
-        """A key decides, if there is one: a proxy that adds no header makes its callers local."""
+    async def _caller(self, scope: Scope, headers: Headers) -> Caller:
+        """An account is looked up only if the answer depends on it, because that may wait for a
+        disk."""
+        if (caller := caller_of(scope)) is not Caller.LOCAL:
+            return caller
+        if OPEN.fullmatch(scope["path"]) or any(map(self._keys.opens, _keys_in(headers))):
+            return Caller.OTHER_ACCOUNT
+        admitted = await self._accounts.admits_caller(scope["state"]["socket"])
+        return Caller.LOCAL if admitted else Caller.OTHER_ACCOUNT
+
+    def _manages(self, scope: Scope, headers: Headers, caller: Caller) -> bool:
+        """A key decides, if there is one, whoever has made the connection."""
         if keys := [key for key in _keys_in(headers) if self._keys.opens(key)]:
             return any(map(self._keys.manages, keys))
         names, origin = _names(scope), headers.get("origin")
         own = origin is None or origin.startswith(APP_ORIGINS) or _host(origin) in names
-        return own and _is_local(scope) and _host(f"//{headers.get('host', '')}") in names
+        return own and caller in OWN and _host(f"//{headers.get('host', '')}") in names
 
-    def _is_discovery(self, scope: Scope, headers: Headers) -> bool:
+    def _is_discovery(self, scope: Scope, headers: Headers, caller: Caller) -> bool:
+        """Another account may be a proxy that does not say how near its client is."""
         if f"{scope['method']} {scope['path']}" not in DISCOVERY or not self._keys.names:
             return False
-        if _is_local(scope) or _keys_in(headers) or "origin" in headers:
+        if caller is not Caller.REMOTE or _keys_in(headers) or "origin" in headers:
             return False
         host = _host(f"//{headers.get('host', '')}")
         return (host in _names(scope) or bool(LAN_NAME.fullmatch(host))) and is_nearby(scope)
 
     async def _refusal(
-        self, scope: Scope, headers: Headers, preflight: bool
+        self, scope: Scope, headers: Headers, caller: Caller, preflight: bool
     ) -> JSONResponse | None:
         """Return the refusal, or None if the request may pass. A preflight carries no key, so it
         passes if there are any."""
@@ -127,16 +150,18 @@ class Gate:
             return None
         if any(map(self._keys.opens, keys)):
             return None
-        if not _is_local(scope):
+        if caller not in OWN:
+            is_remote = caller is Caller.REMOTE
+            remedy = GET_KEY if is_remote else f"{GET_KEY} {JOIN_GROUP}"
             if keys:
                 await asyncio.sleep(WRONG_KEY_S)
-                unknown = f"this key is not known here, or was removed. {GET_KEY}"
+                unknown = f"this key is not known here, or was removed. {remedy}"
                 return _refuse(401, self._keys.lockout or unknown)
             agent = headers.get("user-agent", "")
             if agent.startswith(OLLAMA_AGENT) and scope["path"].startswith("/api/"):
-                return _refuse(403, _ollama_advice(scope))
-            text = "other machines, containers and requests through a proxy need a key."
-            return _refuse(401, f"{text} {GET_KEY}")
+                return _refuse(403, _ollama_advice(scope, is_remote))
+            who = "other machines, containers" if is_remote else "other accounts of this device"
+            return _refuse(401, f"{who} and requests through a proxy need a key. {remedy}")
         if error := self._host_or_origin_error(headers, _names(scope)):
             return _refuse(403, error)
         return None
@@ -170,17 +195,15 @@ def origin_pattern(entry: str) -> re.Pattern[str]:
     return re.compile(pattern, re.IGNORECASE)
 
 
-def _is_local(scope: Scope) -> bool:
-    return caller_of(scope) is not Caller.REMOTE
-
-
 def _names(scope: Scope) -> frozenset[str]:
     """Return this machine's names, including the address at which the request arrived."""
     address, port = scope.get("server") or ("", None)
     return NAMES if port is None else NAMES | {unmapped(address)}
 
 
-def _ollama_advice(scope: Scope) -> str:
+def _ollama_advice(scope: Scope, is_remote: bool) -> str:
+    if not is_remote:
+        return f"this account needs a key, which the ollama command cannot send. {JOIN_GROUP}"
     port = (scope.get("server") or ("", None))[1] or "PORT"
     return (
         "other machines need a key, which the ollama command cannot send. Run it on the device, or "

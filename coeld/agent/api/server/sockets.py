@@ -74,12 +74,14 @@ class Caller(enum.Enum):
     """The caller is a program that may open the unix socket."""
     LOCAL = enum.auto()
     """The caller is a program or a browser on this machine, over TCP."""
+    OTHER_ACCOUNT = enum.auto()
+    """The gate has not found that a LOCAL caller's account may open the unix socket."""
     REMOTE = enum.auto()
     """The caller is another machine, a container, or anyone behind a proxy."""
 
 
 def caller_of(scope: Scope) -> Caller:
-    """Classify the caller; nothing else defines "local". The value of a proxy's header is never
+    """Classify the caller by its address and headers. The value of a proxy's header is never
     trusted: the client may have written it."""
     if any(PROXY_HEADER.search(name) for name, _ in scope["headers"]):
         return Caller.REMOTE

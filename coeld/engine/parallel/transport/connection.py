@@ -25,6 +25,7 @@ from coeld.engine.parallel.transport.sockets import (
 )
 from coeld.errors import Interrupted, PeerError, PeerSlow
 from coeld.ids import NodeId
+from coeld.trust.accounts import LocalAccounts
 
 RECEIVE_BYTES: Final = 1 << 14
 """The receive buffer starts at this size, which holds a row of a large model."""
@@ -44,7 +45,17 @@ class Introduction:
     node: NodeId
     trust: Trust | None = None
     """Without it, nothing is encrypted."""
+    accounts: LocalAccounts | None = None
+    """If this is set, nothing is sent to a listener of any other account."""
     numerics: int = NUMERICS
+
+    def check_listener(self, sock: socket.socket) -> None:
+        """Raise PeerError if nothing may be sent on a socket that has finished connecting."""
+        try:
+            if self.accounts:
+                self.accounts.check_listener(sock)
+        except OSError as exc:
+            raise peer_error(exc) from exc
 
     def to_json(self) -> dict[str, Any]:
         return {key: getattr(self, key) for key in ("swarm", "model", "node", "numerics")}

@@ -46,6 +46,7 @@ class Peer(Connection):
         """Holds the open attempts to connect before `sock`, the newest first."""
         self._redial_at_s = time.monotonic() + DIAL_S
         self.connected = False
+        """Nothing is sent or received before this is set, because the listener is checked first."""
         self.replies = deque[PeerReply | PeerRefused]()
         self._unanswered, self._lock = 0, threading.RLock()
         self._queue_hello()
@@ -73,14 +74,16 @@ class Peer(Connection):
 
     def flush(self) -> None:
         with self._lock:
-            super().flush()
+            if self.connected:
+                super().flush()
 
     def send_now(self, pieces: frames.Pieces) -> bool:
         """Queue a frame, and return whether the socket took all of it. Raises PeerError."""
         try:
             with self._lock:
                 self.queue(pieces)
-                super().flush()
+                if self.connected:
+                    super().flush()
         except PeerError as exc:
             exc.node = self.node
             raise
@@ -91,8 +94,9 @@ class Peer(Connection):
         try:
             with self._lock:
                 self._connect()
-                self.flush()
-                self._receive()
+                if self.connected:
+                    self.flush()
+                    self._receive()
         except PeerError as exc:
             exc.node = self.node
             raise
@@ -122,8 +126,9 @@ class Peer(Connection):
         """Use an attempt that has connected or failed, or else begin another one when it is due."""
         if self.connected:
             return
-        attempts = [self.sock, *self._earlier]  # `sock` comes first: it may have taken the HELLO
+        attempts = [self.sock, *self._earlier]
         if ended := next((each for each in attempts if arrives(each, 0.0, select.POLLOUT)), None):
+            self._introduction.check_listener(ended)
             self.connected = True
             if ended is not self.sock:
                 self.use(ended)

@@ -20,9 +20,11 @@ from coeld.engine.parallel.transport.connection import Connection, Introduction
 from coeld.engine.parallel.transport.frames import FrameKind
 from coeld.engine.parallel.transport.sockets import Trust, peer_of
 from coeld.errors import FrameError, PeerError, PeerRefused, PeerSlow, StartError
+from coeld.host.socket_owner import caller_uid
 from coeld.host.tcp import open_listener
 from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.trust import RENEW
+from coeld.trust.accounts import NOT_LOCAL, LocalAccounts
 
 CONNECTIONS_MAX: Final = 256
 """A server starts at most this many threads. Each group needs up to one per rank, and each pinging
@@ -68,10 +70,17 @@ class IncomingConnection(Connection):
 class PeerServer:
     """Serves peers on one listening socket. `close` ends every thread."""
 
-    def __init__(self, host: str, port: int, trust: Trust | None = None) -> None:
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        trust: Trust | None = None,
+        accounts: LocalAccounts | None = None,
+    ) -> None:
         """A `host` that begins with "@" names the abstract socket at which the agent hands
-        connections over, which are then encrypted. Raises OSError when the address is taken."""
-        self._trust = trust
+        connections over, which are then encrypted. With `accounts`, callers of any other account
+        are refused. Raises OSError when the address is taken."""
+        self._trust, self.accounts = trust, accounts
         self._key_outdated = False
         self.on_key_change: Callable[[], None] = lambda: None
         if host.startswith("@"):
@@ -238,7 +247,9 @@ class PeerServer:
             self._left.notify_all()
 
     def _check_hello(self, connection: IncomingConnection) -> None:
-        """Check the caller's HELLO, and answer it. Raises PeerError."""
+        """Check the caller and its HELLO, and answer it. Raises PeerError."""
+        if self.accounts and not self.accounts.admits(caller_uid(connection.sock)):
+            raise FrameError(NOT_LOCAL)
         header, payload = connection.receive(FRAME_TIMEOUT_S, FRAME_TIMEOUT_S)
         if header.kind is not FrameKind.HELLO:
             raise FrameError("the first frame must be HELLO")

@@ -30,9 +30,21 @@ async def echo(scope, receive, send) -> None:
     await JSONResponse(marks)(scope, receive, send)
 
 
+class Accounts:
+    """Gives all callers the same verdict, and counts them."""
+
+    admits, asked = True, 0
+
+    async def admits_caller(self, _sock) -> bool:
+        self.asked += 1
+        return self.admits
+
+
 class GatedApp:
     def __init__(self, keys: Keys) -> None:
-        self.keys, self._gate = keys, Gate(echo, [ALLOWED], keys)
+        self.keys, self.accounts = keys, Accounts()
+        guarded = Gate(echo, [ALLOWED], keys, self.accounts)
+        self._gate = lambda scope, *rest: guarded(scope | {"state": {"socket": None}}, *rest)
 
     def add_key(self, right: KeyRight = KeyRight.ASK) -> str:
         return asyncio.run(self.keys.add(right.name, right))
@@ -64,6 +76,17 @@ def test_other_machines_and_clients_of_a_proxy_need_a_key(app) -> None:
     app.add_key()
     assert refusal(app.ask(REMOTE, host="localhost")) == (401, "invalid_api_key")
     assert refusal(app.ask(LOCAL, x_forwarded_for=LOCAL)) == (401, "invalid_api_key")
+
+
+def test_another_account_needs_a_key_and_is_not_looked_up_if_it_has_one(app, monkeypatch) -> None:
+    monkeypatch.setattr(gate, "WRONG_KEY_S", 0)
+    key, app.accounts.admits = app.add_key(), False
+    assert app.ask(LOCAL, x_api_key=key).status_code == 200
+    assert app.ask(LOCAL, "/healthz").status_code == 200
+    assert app.accounts.asked == 0
+    for path, headers in ("/v1/models", {}), ("/api/tags", {}), ("/status", {"x_api_key": "none"}):
+        refused = app.ask(LOCAL, path, **headers)
+        assert (refused.status_code, gate.JOIN_GROUP in refused.text) == (401, True)
 
 
 def test_a_key_passes_in_each_form_until_it_is_removed(app, monkeypatch) -> None:
