@@ -20,7 +20,7 @@ from coeld.errors import StartError
 from coeld.host.versioned import read_versioned
 from coeld.settings.kinds import Name
 from coeld.trust.join_token import Token
-from coeld.wire.demand import Aliases
+from coeld.wire.demand import Aliases, ModelName
 from coeld.wire.shared_table import (
     TOKENS_MAX,
     ApiKeyRow,
@@ -59,6 +59,9 @@ class SwarmKey(Struct, frozen=True):
     """Version 0.1.0 drops these three fields, so coeld.agent.shared_state.replica keeps a copy."""
     aliases: Aliases = ()
     """A new device gets these with the key, and saves them in its store."""
+    used_names: tuple[tuple[ModelName, Text], ...] = ()
+    """A new device also gets the names of the swarm's models (coeld.swarm.models.conflicts). It
+    keeps them until it has met all members, because it may admit another device before that."""
 
     @property
     def table(self) -> SharedTable:

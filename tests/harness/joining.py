@@ -26,6 +26,7 @@ from coeld.store.store import Store
 from coeld.trust.credentials import Credentials
 from coeld.trust.join_token import Token, parse
 from coeld.trust.listener import SwarmListener
+from coeld.wire.demand import Installed
 from coeld.wire.records import DeviceRecord
 from coeld.wire.status_network import NetworkStatus
 from lab.daemons.driver import free_ports
@@ -43,6 +44,8 @@ class Device:
         self.address = f"{HOST}:{self.port}"
         self.record: DeviceRecord | None = None
         """Set while it runs with a key."""
+        self.installed: tuple[Installed, ...] = ()
+        """Its record lists these models."""
         self.restarts = 0
         self.task: asyncio.Task[None] | None = None
 
@@ -98,7 +101,9 @@ class Device:
     def _others(self) -> list[DeviceRecord]:
         others = (each for each in self._home.devices if each is not self)
         return [
-            structs.replace(each.record, table_digest=each.members.replica.digest)
+            structs.replace(
+                each.record, table_digest=each.members.replica.digest, installed=each.installed
+            )
             for each in others
             if each.record and each.key == self.key
         ]

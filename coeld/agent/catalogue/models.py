@@ -103,6 +103,7 @@ class Models:
         self._engine.embeddings.expire(self._residency.models)
         present = self._node.perception.present()
         self._holders = self._away() | {m.name: (m, r) for r in present for m in r.installed}
+        self.replication.swarm_models = frozenset(self._holders)
         for model in self.library.listed.models:
             served = self._residency.models.get(model.name, model)
             if loses_name(model, served):

@@ -74,13 +74,14 @@ class Admission:
         async with self._computing:
             await channel.challenge(record.password, first)
         proof = await channel.receive_proof()
+        key = None if proof is None else await self._state.for_new_device()
         if self._valid(channel, record.id) is None:  # it may have been revoked meanwhile
             return
-        if proof is None:
+        if proof is None or key is None:
             channel.send(error="the token is wrong")
             return
         newcomer = msgspec.json.decode(proof, type=JoinerInfo)
-        channel.send_key(self._state.to_hand_out())
+        channel.send_key(key)
         if newcomer.swarm is None:
             log.info("%r has joined the swarm with the token %s", newcomer.name, record.id)
         elif record.id == self._key.founded_by:
@@ -157,7 +158,8 @@ class Admission:
             if self._founding_token() is None or self._key.rank != rank:
                 return
             with contextlib.suppress(OSError, Unavailable, BadRequest, ModelError):
-                key = msgspec.structs.replace(self._state.to_hand_out(), aliases=())  # too long
+                key = await self._state.for_new_device()
+                key = msgspec.structs.replace(key, aliases=())  # too long
                 ours = JoinerInfo(self._state.name, key)
                 await self._merge(await exchange(address, record, ours), address)
                 return

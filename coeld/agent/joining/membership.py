@@ -183,6 +183,7 @@ class Membership:
             self._tokens.current()
             if self._state.present():
                 self._state.join_error = ""
+            self._state.forget_received_names()
             await asyncio.sleep(aligned_delay_s(WATCH_S))
 
     # Requests from this machine
@@ -213,11 +214,11 @@ class Membership:
             key = await token_search.join(token, at, state.name, state.config.swarm, port)
         else:
             key = await search.join(str(body["code"]), at, state.name, port)
-        if (replaced := await state.enter(key)) is None:  # a configured token may be faster
+        if (yielded := await state.enter(key)) is None:  # a configured token may be faster
             unattended.already_joined(state.key, token)
-        if replaced:
-            return {"swarm": key.name, "replaced_aliases": replaced}
-        return {"swarm": key.name}
+            return {"swarm": key.name}
+        changes = {"replaced_aliases": yielded.aliases, "renamed_models": yielded.models}
+        return {"swarm": key.name} | {name: each for name, each in changes.items() if each}
 
     async def _leave(self, _: Any) -> dict[str, Any]:
         state = self._state
@@ -325,8 +326,9 @@ class Membership:
         elif (invitation := self._state.invitation) is None:
             channel.send(error=f"{NO_INVITATION} is open here: coeld invite")
         else:
+            if not invitation.over:
+                invitation.swarm = await self._state.for_new_device()
             taken = invitation.taken
-            invitation.swarm = self._state.to_hand_out()
             await invitation.handle_join(channel, first)
             if invitation.taken != taken:
                 log.info("%s has joined the swarm", invitation.taken)

@@ -1,9 +1,9 @@
-"""Remembers when and where this device has last seen each other member, across restarts.
+"""Remembers when, where and with which models this device has last seen each other member.
 
 The shared table says who is a member. `members.json` only adds this device's own observations, and
-grants nothing. It is written at once when a member is added or forgotten, and otherwise rarely, to
-spare SD cards. After a power loss, the saved time of a member that was running may therefore be a
-day old: such a member counts as away since this device's start.
+grants nothing. It is written at once when a member is added or forgotten or has a model that is new
+to the list, and otherwise rarely, to spare SD cards. After a power loss, the saved time of a member
+that was running may therefore be a day old: such a member counts as away since this device's start.
 """
 
 import logging
@@ -21,6 +21,7 @@ from coeld.host.disk_threads import Defer, write_now
 from coeld.host.versioned import read_versioned
 from coeld.ids import NodeId
 from coeld.settings.network import joined_address
+from coeld.swarm.models.conflicts import UsedName, used_names
 from coeld.wire.records import DeviceRecord, Node
 from coeld.wire.shared_table import MemberRow
 
@@ -44,6 +45,7 @@ class RosterEntry(Struct, frozen=True):
     """This is unix time in seconds, by this device's clock; 0 stands for a locked-out member."""
     addresses: tuple[str, ...] = ()
     """Each is written as "host:port"."""
+    models: tuple[UsedName, ...] = ()
 
 
 class _File(Struct):
@@ -82,6 +84,13 @@ class Roster:
     def away(self) -> list[RosterEntry]:
         return [member for member in self.members if member.id not in self._present]
 
+    @property
+    def has_met_all(self) -> bool:
+        return all(member.addresses for member in self.members)
+
+    def used_names(self) -> set[UsedName]:
+        return {used for member in self.members for used in member.models}
+
     def former_addresses(self) -> set[str]:
         """Return the addresses of forgotten members at which no present member is known."""
         former = {address for member in self.former for address in member.addresses}
@@ -107,11 +116,15 @@ class Roster:
         added = not seen <= {member.id for member in self.members if member.addresses}
         self._changed |= not self._present <= seen
         self._present = seen
+        known = self.used_names()
         for record in records:
-            member = RosterEntry(record.origin, record.name, int(now), _addresses(record))
-            last = self._members[member.id]
-            self._changed |= (last.name, last.addresses) != (member.name, member.addresses)
+            last = self._members[record.origin]
+            is_starting = not (record.installed or record.data_port)  # its store is not yet listed
+            models = last.models if is_starting else tuple(sorted(used_names(record.installed)))
+            member = RosterEntry(record.origin, record.name, int(now), _addresses(record), models)
+            self._changed |= structs.replace(last, last_seen=member.last_seen) != member
             self._members[member.id] = member
+            added |= not known.issuperset(models)
         pause_s = WRITE_PAUSE_S if self._changed else REFRESH_S
         due = abs(now - self._written_at) >= pause_s  # the clock may have been set back
         if added or (due and (records or self._changed)):

@@ -17,7 +17,8 @@ import msgspec
 from msgspec import Struct, structs
 
 from coeld.agent.joining.roster import Roster
-from coeld.agent.shared_state.replica import Replica
+from coeld.agent.shared_state.brought_models import stored_names
+from coeld.agent.shared_state.replica import Replica, Yielded
 from coeld.agent.support import http_client
 from coeld.errors import BadRequest
 from coeld.host.disk_threads import flush_state_writes, queue_state_write
@@ -27,6 +28,8 @@ from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import joined_address
 from coeld.store.store import Store
+from coeld.swarm.models.conflicts import UsedName, used_name, used_names
+from coeld.swarm.table.deletions import pending_deletions
 from coeld.swarm.table.key_changes import excluded_by
 from coeld.swarm.table.replication import with_member, with_rows
 from coeld.trust import swarm_key
@@ -128,9 +131,31 @@ class SwarmState:
         running = {address for member in self.roster.present for address in member.addresses}
         return [address for address in named if address not in running]
 
+    async def for_new_device(self) -> SwarmKey:
+        """Return `to_hand_out` with the names that the swarm uses. The store is read anew, because
+        this device may have only just started. Raises BadRequest if it has left meanwhile."""
+        stored = await asyncio.to_thread(stored_names, self._store.view())
+        if self.key is None:
+            raise BadRequest("this device has just left its swarm.")
+        key = self.to_hand_out()
+        return structs.replace(key, used_names=tuple(sorted(stored | self._used_elsewhere(key))))
+
+    def _used_elsewhere(self, key: SwarmKey) -> set[UsedName]:
+        table = self.replica.table
+        deleted = {used_name(name, model) for _, name, model in pending_deletions(table)}
+        remembered = self.roster.used_names().union(key.used_names) - deleted
+        running = used_names(model for record in self.others() for model in record.installed)
+        aliases = {(each.name, "") for each in table.aliases if each.target not in ("", each.name)}
+        return remembered | running | aliases
+
+    def forget_received_names(self) -> None:
+        """Drop the names that came with the key, once the roster knows them from the members."""
+        if self.key and self.key.used_names and self.present() and self.roster.has_met_all:
+            self.replica.accept(self.replica.table, key=structs.replace(self.key, used_names=()))
+
     def to_hand_out(self) -> SwarmKey:
-        """Return what a new device gets: the key, the aliases, and how to find the other members.
-        The API keys follow with the table."""
+        """Return the key with the aliases, and with the ways to find the other members. The API
+        keys follow with the table."""
         assert self.key is not None
         present = self.present()[: swarm_key.NEIGHBOURS_MAX - 1]  # the new device adds this one
         others = (joined_address(each.host, each.blob_port) for each in present)
@@ -165,29 +190,21 @@ class SwarmState:
         self.replica.accept(self._with_me(self.replica, table, session, self.others()))
         self._follow_table(session)
 
-    async def enter(self, key: SwarmKey) -> list[str] | None:
+    async def enter(self, key: SwarmKey) -> Yielded | None:
         """Restart the agent as a member of that swarm. Returns and raises as `Replica.join`, but
         returns None and changes nothing if this device has a key by now."""
-        replaced = await self.replica.change(
-            lambda draft: None if draft.key else draft.join(key, self._store)
-        )
-        if replaced is not None:
+        yielded = await self._join(lambda own: None if own else key)
+        if yielded is not None:
             await self._restart_as_member()
-        return replaced
+        return yielded
 
     async def switch(self, chosen: Callable[[SwarmKey], SwarmKey | None], restart: bool) -> None:
         """Replace the key by the one that `chosen` returns for it, if any, as a part of
         `Replica.change`. Raises ModelError, OSError."""
-
-        def command(draft: Replica) -> bool:
-            if key := draft.key and chosen(draft.key):
-                draft.join(key, self._store)
-            return bool(key)
-
         session = self.session
-        if not await self.replica.change(command):
+        if (yielded := await self._join(lambda own: own and chosen(own))) is None:
             return
-        if restart:
+        if restart or yielded.models:  # its record must not list them under their old names
             await self._restart_as_member()
         elif session and self.key:
             self._reconnect(session, self.key)
@@ -202,6 +219,19 @@ class SwarmState:
         if self.invitation:
             self.invitation.withdraw()
         self.invitation = None
+
+    async def _join(self, chosen: Callable[[SwarmKey | None], SwarmKey | None]) -> Yielded | None:
+        """Enter the swarm that `chosen` returns for the present key, if any."""
+        renamed: dict[str, str] = {}  # a repeated command finds nothing left to rename
+
+        def command(draft: Replica) -> Yielded | None:
+            if (key := chosen(draft.key)) is None:
+                return None
+            yielded = draft.join(key, self._store)
+            renamed.update(yielded.models)
+            return Yielded(yielded.aliases, renamed)
+
+        return await self.replica.change(command)
 
     async def _restart_as_member(self) -> None:
         self.roster.clear()

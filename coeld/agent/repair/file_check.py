@@ -5,6 +5,7 @@ tells the owner what to do if no copy is usable.
 """
 
 import logging
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -73,8 +74,12 @@ class Damage(NamedTuple):
 class FileCheck:
     """Collects the results of one check. It changes files only with `fix`."""
 
-    def __init__(self, fix: bool, keeps_edits: bool = False) -> None:
-        """With `keeps_edits`, a rejected edit of the aliases is left for the owner to correct."""
+    def __init__(
+        self, fix: bool, keeps_edits: bool = False, elsewhere: Collection[str] = ()
+    ) -> None:
+        """With `keeps_edits`, a rejected edit of the aliases is left for the owner to correct. An
+        edit may name the models in `elsewhere`, which other members have."""
+        self._elsewhere = elsewhere
         self._fix, self._keeps_edits = fix, keeps_edits or not fix
         self.rejected_edit = ""
         self.damaged: list[Damage] = []
@@ -104,11 +109,11 @@ class FileCheck:
     def _state_file(self, path: Path, advice: str) -> None:
         try:
             if path.name == alias_file.FILE:
-                store = Store(path.parent)
-                if self._keeps_edits and (rejection := alias_file.rejected_edit(store)):
+                store, elsewhere = Store(path.parent), self._elsewhere
+                if self._keeps_edits and (rejection := alias_file.rejected_edit(store, elsewhere)):
                     self.rejected_edit = rejection
                     return
-                chosen = alias_file.choose(store)
+                chosen = alias_file.choose(store, elsewhere)
             else:
                 chosen = state_files.choose(path, PARSERS.get(path.name))
             if chosen.error:

@@ -45,6 +45,8 @@ class Replication:
     ) -> None:
         self._library, self._node, self._transfers, self._slots = library, node, transfers, slots
         self.damaged_manifests: set[str] = set()
+        self.swarm_models: frozenset[str] = frozenset()
+        """The catalogue keeps the names of all members' models here, also of those away."""
         self._missing: dict[str, tuple[Release, list[BlobRef]]] = {}
         """Lists, by model, the files that were deleted as damaged and have not come back."""
         self._copied: dict[str, Release] = {}

@@ -61,6 +61,8 @@ class SelfRepair:
         self._replication, self._emit = replication, emit
         self._damaged: list[Damage] = []
         self._rejected_edit = ""
+        self._edit_models: frozenset[str] = frozenset()
+        """The last check has allowed an edit of the aliases to name these models."""
         self._read_only = ""
         """This folder is on a read-only disk."""
         self._full = ""
@@ -94,7 +96,8 @@ class SelfRepair:
             self._read_only, self._full, stamps = await asyncio.to_thread(
                 lambda: (self._read_only_folder(), self._full_folder(), self._stamps())
             )
-            if stamps != checked or time.monotonic() >= retry_at_s:
+            may_apply = self._rejected_edit and self._replication.swarm_models != self._edit_models
+            if stamps != checked or may_apply or time.monotonic() >= retry_at_s:
                 checked, is_complete = stamps, await self._check_small_files()
                 retry_at_s = float("inf") if is_complete else time.monotonic() + RETRY_S
             self._report()
@@ -128,7 +131,8 @@ class SelfRepair:
 
     async def _check_small_files(self) -> bool:
         """Returns whether all possible repairs were made."""
-        check = FileCheck(fix=True, keeps_edits=True)
+        self._edit_models = self._replication.swarm_models
+        check = FileCheck(fix=True, keeps_edits=True, elsewhere=self._edit_models)
         await in_state_thread(check.state, self._state_dir)
         with contextlib.suppress(ModelError, OSError):  # the library reports an unreadable store
             await asyncio.to_thread(check.store, Store(self._store_dir))

@@ -43,7 +43,7 @@ class _Edited(Struct, forbid_unknown_fields=True):
 
 def edited_aliases(data: bytes, before: Aliases, models: Collection[str]) -> Aliases:
     """Returns `before` with the changed entries as new ones, which win on all devices. `models`
-    are the names of the installed models. Raises InvalidEdit."""
+    are the names of the installed models, on any member. Raises InvalidEdit."""
     try:
         text = decoded(data)
     except ValueError as exc:
@@ -56,6 +56,7 @@ def edited_aliases(data: bytes, before: Aliases, models: Collection[str]) -> Ali
     stored = {alias.name: json.loads(msgspec.json.encode(alias)) for alias in before}
     changed: list[Alias] = []
     known = targets(before, models)
+    usable = {*models, *(name for alias in before for name in alias.targets)}
     for index, row in enumerate(rows):
         if not (row and isinstance(row[0], str) and stored.get(row[0]) == row):
             path = "aliases", index
@@ -64,6 +65,7 @@ def edited_aliases(data: bytes, before: Aliases, models: Collection[str]) -> Ali
             _check_keys(text, row, path)
             alias = _converted(text, _normalized(row, models, known), Alias, path)
             _converted(text, alias.defaults.fallbacks, ModelNames, (*path, 3, "fallbacks"))
+            _check_models(text, alias, usable, path)
             changed.append(alias)
     return after_edit(before, tuple(changed))
 
@@ -90,6 +92,16 @@ def _check_keys(text: str, row: list[Any], path: JsonPath) -> None:
             hint = f'did you mean "{similar[0]}"?' if similar else f"use {', '.join(KEYS)}"
             cause = f"the key {json.dumps(key[:64])} is unknown ({hint})"
             raise _invalid(text, _offset(text, (*path, 3, key)), cause)
+
+
+def _check_models(text: str, alias: Alias, models: Collection[str], path: JsonPath) -> None:
+    for index, name in enumerate(alias.targets):
+        if name not in models:
+            similar = get_close_matches(name, models, n=1)
+            hint = f'did you mean "{similar[0]}"?' if similar else "see `coeld model list`"
+            place: JsonPath = (3, "fallbacks", index - 1) if index else (2,)
+            cause = f'no model "{name}" is installed ({hint})'
+            raise _invalid(text, _offset(text, (*path, *place)), cause)
 
 
 def _normalized(row: list[Any], models: Collection[str], aliases: Mapping[str, str]) -> list[Any]:

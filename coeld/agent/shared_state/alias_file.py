@@ -4,7 +4,8 @@ Commands and the daemon both change it. They lock the store's folder for that, a
 whose lock an import holds for hours.
 
 An edit with a mistake stays in the file, so that the owner can correct it. The spare copy is used
-meanwhile.
+meanwhile. Only the daemon knows the models of other members, and passes their names as `elsewhere`.
+Once it has applied an edit, the file has a checksum again, and every reader accepts it.
 
 Version 0.4.0 drops all fallbacks when it writes the file. So `fallbacks.json` repeats the entries
 that have some, and restores them to those that are otherwise unchanged.
@@ -12,7 +13,7 @@ that have some, and restores them to those that are otherwise unchanged.
 
 import fcntl
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final, Literal
 
@@ -23,8 +24,9 @@ from coeld import state_files
 from coeld.agent.shared_state.alias_edit import InvalidEdit, edited_aliases
 from coeld.errors import BadModelFile, ModelError
 from coeld.store import folders
+from coeld.store.encoders import Encoders
 from coeld.store.store import Store
-from coeld.swarm.table.aliases import after_joining, defaults_of, merged, next_entry
+from coeld.swarm.table.aliases import after_joining, after_renaming, defaults_of, merged, next_entry
 from coeld.wire.defaults import Defaults
 from coeld.wire.demand import Alias, Aliases
 
@@ -47,11 +49,11 @@ def parse(data: bytes) -> Aliases:
     return msgspec.json.decode(data, type=_Stored).aliases
 
 
-def choose(store: Store) -> state_files.Choice:
+def choose(store: Store, elsewhere: Collection[str] = ()) -> state_files.Choice:
     """Return the copy that wins, with a valid edit applied. Raises as `state_files.choose` does."""
     path = store.root / FILE
     try:
-        if (entries := _edited(store)) is not None:
+        if (entries := _edited(store, elsewhere)) is not None:
             return state_files.Choice(msgspec.json.encode(_Stored(entries)), has_checksum=False)
     except InvalidEdit:
         if spare := state_files.read_spare(path):
@@ -59,11 +61,11 @@ def choose(store: Store) -> state_files.Choice:
     return state_files.choose(path, parse)
 
 
-def rejected_edit(store: Store) -> str:
+def rejected_edit(store: Store, elsewhere: Collection[str] = ()) -> str:
     """Return why an edit of the file is not applied and what to do, or "" if there is none."""
     try:
         if state_files.read_spare(store.root / FILE):  # else the file counts as damaged
-            _edited(store)
+            _edited(store, elsewhere)
     except InvalidEdit as exc:
         return (
             f"The edit of {store.root / FILE} is not applied: {exc}. Correct it, or discard it "
@@ -74,7 +76,7 @@ def rejected_edit(store: Store) -> str:
     return ""
 
 
-def _edited(store: Store) -> Aliases | None:
+def _edited(store: Store, elsewhere: Collection[str]) -> Aliases | None:
     """Return the entries after an edit, or None if there is no edit. Without a spare copy to
     compare with, a file that `parse` accepts is taken as it is. Raises InvalidEdit and OSError."""
     path = store.root / FILE
@@ -85,7 +87,7 @@ def _edited(store: Store) -> Aliases | None:
         if not (spare := state_files.read_spare(path)):
             return parse(data)
         before = parse(spare)
-    return edited_aliases(data, before, store.names())
+    return edited_aliases(data, before, {*store.names(), *Encoders(store).names(), *elsewhere})
 
 
 @contextmanager
@@ -135,17 +137,21 @@ def add_aliases(store: Store, entries: Iterable[Alias]) -> None:
         _write(store, merged(stored, entries))
 
 
-def yield_to_swarm(store: Store, swarms: Aliases) -> tuple[Aliases, list[str]]:
-    """Prepare the file for joining a swarm, and keep a copy. Return its entries, and the names of
-    the aliases that the swarm defines differently or has removed. Raises ModelError."""
+def yield_to_swarm(
+    store: Store, swarms: Aliases, models: Iterable[str], new_names: Mapping[str, str]
+) -> tuple[Aliases, list[str]]:
+    """Prepare the file for joining a swarm with these aliases and `models`, and keep a copy. This
+    device's models get `new_names`. Return the entries, and the names of the aliases that the swarm
+    defines differently or has removed. Raises ModelError."""
     path = store.root / FILE
     if not any(map(os.path.lexists, (path, state_files.spare_of(path)))):
         return swarms, []
-    with _changing(store) as own:
-        entries = after_joining(own, swarms)
-        if any(alias.target and alias not in entries for alias in own):
+    with _changing(store) as stored:
+        own = tuple(after_renaming(alias, new_names) for alias in stored)
+        entries = after_joining(own, swarms, models)
+        if any(alias.target and alias not in entries for alias in stored):
             state_files.keep(path, BEFORE_JOIN_SUFFIX)
-        if entries != own:
+        if entries != stored:
             _write(store, entries)
     held = [alias._replace(ticket=0) for alias in entries]
     lost = (alias for alias in own if alias.target and alias._replace(ticket=0) not in held)

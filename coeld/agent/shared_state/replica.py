@@ -15,18 +15,19 @@ import asyncio
 import copy
 import logging
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Struct, structs
 
 from coeld import state_files
-from coeld.agent.shared_state import alias_file
+from coeld.agent.shared_state import alias_file, brought_models
 from coeld.host.disk_threads import Defer, in_state_thread, write_now
 from coeld.host.versioned import read_versioned
 from coeld.store.store import Store
+from coeld.swarm.models.conflicts import kept_name
 from coeld.swarm.table.key_changes import current_key, with_saved_copy
 from coeld.swarm.table.replication import digest, merged, revoked_ids, with_revoked, with_rows
 from coeld.trust import swarm_key
@@ -61,6 +62,14 @@ class _Contents(Struct):
     local_keys: dict[str, str]
     deletions: DeletionsFile
     access: AccessFile
+
+
+class Yielded(NamedTuple):
+    """Names what a joining device has given up, because its swarm uses those names."""
+
+    aliases: list[str]
+    models: dict[str, str]
+    """This maps the old names to the new ones."""
 
 
 File = TypeVar("File", DeletionsFile, AccessFile)
@@ -165,19 +174,25 @@ class Replica:
         """Replace the key together with its rows. None leaves the swarm. Raises OSError."""
         self._commit_key(key, self.table.model_rows())
 
-    def join(self, key: SwarmKey, store: Store) -> list[str]:
+    def join(self, key: SwarmKey, store: Store) -> Yielded:
         """Enter a swarm, whose aliases and models go before what this device has decided
-        alone. Return the names of its own aliases that give way. Raises ModelError, OSError."""
+        alone. Raises ModelError, OSError."""
         if not key.members:  # this device founds it
             self.replace_key(key)
-            return []
-        aliases, replaced = alias_file.yield_to_swarm(store, key.aliases)
+            return Yielded([], {})
+        store, used = store.view(), [name for name, _ in key.used_names]
+        hashes = brought_models.conflicting(store, key.used_names)
+        new_names = {name: kept_name(name, hashes[name]) for name in hashes}
+        with store.lock() if hashes else nullcontext():  # a busy store leaves the aliases unchanged
+            aliases, replaced = alias_file.yield_to_swarm(store, key.aliases, used, new_names)
+            for name, model_hash in hashes.items():
+                brought_models.rename(store, name, model_hash)
         deletions = tuple(row for row in self.table.deletions if not key.table.member(row.device))
         rows = SharedTable(aliases=aliases, deletions=deletions)
         self._commit_key(structs.replace(key, aliases=()), rows)
         if replaced:
             log.warning("the swarm has other entries for the aliases %s", ", ".join(replaced))
-        return replaced
+        return Yielded(replaced, new_names)
 
     def sync_aliases(self, store: Store) -> None:
         """Merge the table's aliases with the store's, in both directions. Raises ModelError."""

@@ -1,16 +1,48 @@
 """Resolves conflicts between different models that devices installed under one name. Pure.
 
-The swarm serves the highest release under that name. Every other one is kept under a name made
-from its hash, unless the served one is an update of it.
+A joining device's model gives way to the swarm's. Between members, the swarm serves the highest
+release under that name. Every other one is kept under a name made from its hash, unless the served
+one is an update of it.
 """
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Collection, Iterable
+from typing import Final, Protocol
 
-from coeld.wire.demand import Installed
+from coeld.wire.demand import Installed, Release
 
 NAME_CHARS_MAX: Final = 64
 HASH_CHARS: Final = 8
+
+UsedName = tuple[str, str]
+"""This pairs a name with the start of a hash that it stands for, or for an alias with ""."""
+
+
+class Versioned(Protocol):
+    """A manifest or an `Installed` has these."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def release(self) -> Release: ...
+
+    @property
+    def replaces(self) -> tuple[str, ...]: ...
+
+
+def used_name(name: str, model_hash: str) -> UsedName:
+    return name, model_hash[:HASH_CHARS]
+
+
+def used_names(models: Iterable[Versioned]) -> set[UsedName]:
+    """A model's name also stands for the versions that it has replaced."""
+    return {used_name(m.name, each) for m in models for each in (m.release.model, *m.replaces)}
+
+
+def must_yield(name: str, model_hash: str, used: Collection[UsedName]) -> bool:
+    """Return whether the swarm uses the name of a joining device's model for something else. That
+    includes an earlier version, which the model would replace on all members."""
+    return used_name(name, model_hash) not in used and any(name == each for each, _ in used)
 
 
 def served_models(listed: Iterable[Installed]) -> dict[str, Installed]:

@@ -4,7 +4,7 @@ A removed alias stays as an entry without a target, so that a device which was o
 it back.
 """
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -96,10 +96,21 @@ def after_edit(before: Aliases, edited: Aliases) -> Aliases:
     return merged(before, (each._replace(ticket=ticket) for each in edited if each not in before))
 
 
-def after_joining(own: Aliases, swarms: Aliases) -> Aliases:
-    """Merge a new device's entries with its swarm's. Their tickets come from unrelated histories,
-    so its aliases only fill unused names, and its removals are dropped."""
-    taken = {alias.name for alias in swarms}
+def after_renaming(alias: Alias, new_names: Mapping[str, str]) -> Alias:
+    """Make an entry follow the models that have got new names."""
+    if not alias.target:
+        return alias
+    target, *fallbacks = (new_names.get(name, name) for name in alias.targets)
+    name = target if alias.name == alias.target else alias.name
+    defaults = replace(alias.defaults, fallbacks=tuple(fallbacks))
+    return alias._replace(name=name, target=target, defaults=defaults)
+
+
+def after_joining(own: Aliases, swarms: Aliases, models: Iterable[str] = ()) -> Aliases:
+    """Merge a new device's entries with those of its swarm, which has these `models`. Their tickets
+    come from unrelated histories, so its aliases only fill unused names, and its removals are
+    dropped."""
+    taken = {*models, *(alias.name for alias in swarms)}
     return merged(swarms, (a._replace(ticket=0) for a in own if a.target and a.name not in taken))
 
 

@@ -14,7 +14,7 @@ from coeld.settings.config import Config, load
 from coeld.trust import join_token
 from coeld.trust.join_token import Token
 from coeld.ui.client import add_socket_options, socket_of, wait_for_answers
-from coeld.ui.models.conflicts import own_models, report_after_joining
+from coeld.ui.models.conflicts import own_models
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -48,9 +48,10 @@ def run(arguments: argparse.Namespace) -> None:
         body = {"token": secret.text} if isinstance(secret, Token) else {"code": secret}
         done = post_json(path, "/join", body | {"at": arguments.at})
         swarm, replaced = done["swarm"], done.get("replaced_aliases", [])
+        renamed = done.get("renamed_models", {})
         advice = "`coeld status` shows its progress."
     else:
-        swarm, replaced = join_alone(load(arguments.config), secret, arguments.at)
+        swarm, replaced, renamed = join_alone(load(arguments.config), secret, arguments.at)
         advice = "Start its daemon: coeld up"
     print(f"This device is in the swarm {swarm!r} now. {advice}")
     if replaced:
@@ -59,18 +60,22 @@ def run(arguments: argparse.Namespace) -> None:
             f"{', '.join(replaced)}. This device's definitions are kept in its store, in "
             "aliases.json.before-join."
         )
+    for old, new in renamed.items():
+        print(f"The swarm already uses the name {old}, so this device's model is kept as {new}.")
     if brought:
+        names = ", ".join(renamed.get(name, name) for name in brought)
         print(
-            f"This device has these models, which other members may copy: {', '.join(brought)}. "
+            f"This device has these models, which other members may copy: {names}. "
             "If you had deleted one from the swarm, delete it again: "
             "coeld model rm NAME --everywhere"
         )
-        report_after_joining(path)
 
 
-def join_alone(config: Config, secret: str | Token, at: str) -> tuple[str, list[str]]:
-    """Joins without a daemon, and returns the swarm's name and the aliases that gave way to the
-    swarm's. Raises CoeldError."""
+def join_alone(
+    config: Config, secret: str | Token, at: str
+) -> tuple[str, list[str], dict[str, str]]:
+    """Joins without a daemon. Returns the swarm's name, the aliases that gave way to the swarm's,
+    and the new names of the models that did. Raises CoeldError."""
     import asyncio
 
     from coeld.agent.joining import search, token_search, unattended
@@ -84,14 +89,14 @@ def join_alone(config: Config, secret: str | Token, at: str) -> tuple[str, list[
         replica = Replica(folder)
         token = secret if isinstance(secret, Token) else None
         if key := unattended.already_joined(replica.key, token):
-            return key.name, []
+            return key.name, [], {}
         if isinstance(secret, Token):
             key = asyncio.run(token_search.join(secret, at, name, config.swarm))
         else:
             key = asyncio.run(search.join(secret, at, name))
-        replaced = replica.join(key, Store(places(config).store_dir))
+        replaced, renamed = replica.join(key, Store(places(config).store_dir))
         Roster(folder).clear()
-    return key.name, replaced
+    return key.name, replaced, renamed
 
 
 def _token(path: str) -> Token:

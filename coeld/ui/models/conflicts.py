@@ -1,23 +1,16 @@
 """Reports models that were renamed because the swarm serves another model under their name."""
 
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
 from coeld.errors import CoeldError
-from coeld.host.daemon_client import daemon_status
 from coeld.host.places import places
 from coeld.settings.config import load
 from coeld.store.encoders import Encoders
 from coeld.store.store import Store
 from coeld.swarm.models.conflicts import former_name
-from coeld.ui.client import POLL_S
 from coeld.wire.status import Check, DaemonStatus
-
-MEET_S: Final = 15.0
-"""`coeld join` waits this long for the model lists of the other devices."""
 
 
 def kept_models(store: Store, status: DaemonStatus | None) -> dict[str, str]:
@@ -52,31 +45,3 @@ def own_models(status: DaemonStatus | None, config_path: Path | None) -> list[st
         store = Store(Path(root))
         return store.names() + Encoders(store).names()
     return [row.name for row in status.models if status.node.me in row.devices] if status else []
-
-
-def report_after_joining(socket: Path) -> None:
-    """Print the name conflicts between a device that has just joined and its swarm."""
-    with suppress(CoeldError, OSError):  # the device has joined, whatever happens here
-        if status := daemon_status(socket):
-            store = Store(Path(status.agent.store_dir))
-            for kept, former in kept_models(store, _once_met(socket, status)).items():
-                print(f"Note: {describe(kept, former)}.")
-        else:
-            print(
-                "If the swarm has a different model under a name that is installed here, both are "
-                "kept: `coeld model list` shows their names once this device runs."
-            )
-
-
-def _once_met(socket: Path, status: DaemonStatus) -> DaemonStatus:
-    """Return the first status in which this device and another of its new swarm run their engines.
-    By then both have announced their models."""
-    deadline_s = time.monotonic() + MEET_S
-    while time.monotonic() < deadline_s:
-        running = [member for member in status.node.members if member.engine]
-        if status.network.encrypted and len(running) > 1:
-            break
-        time.sleep(POLL_S)
-        with suppress(CoeldError):  # it is restarting with the swarm's key
-            status = daemon_status(socket) or status
-    return status

@@ -3,10 +3,12 @@
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from coeld.agent.joining import roster as module
 from coeld.agent.joining.roster import FILE, Roster, RosterEntry
 from coeld.ids import NodeId
+from coeld.wire.demand import Installed, Release
 from coeld.wire.records import DeviceRecord
 from coeld.wire.shared_table import MemberRow
 
@@ -91,3 +93,12 @@ def test_a_member_is_never_called_away_since_a_time_when_it_still_ran(
         roster = Roster(tmp_path)
         roster.update([], start)
         assert [member.last_seen for member in roster.away] == [since, NOW]
+
+
+def test_a_new_model_is_saved_at_once_and_outlasts_its_members_restart(tmp_path: Path) -> None:
+    roster, tiny = listing(Roster(tmp_path), 1), Installed("tiny", Release(1, "a" * 64))
+    for step, (models, data_port) in enumerate([((), 1), ((tiny,), 1), ((), 0)]):
+        roster.update([replace(record(1), installed=models, data_port=data_port)], NOW + step)
+    assert roster.used_names() == Roster(tmp_path).used_names() == {("tiny", "aaaaaaaa")}
+    roster.update([replace(record(1), data_port=1)], NOW + 3)
+    assert roster.used_names() == set()

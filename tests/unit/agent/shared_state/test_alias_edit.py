@@ -35,8 +35,8 @@ def edit(store, old, new, encoding="utf-8"):
     return text
 
 
-def daemons_check(store):
-    (check := FileCheck(fix=True, keeps_edits=True)).store(store)
+def daemons_check(store, elsewhere=()):
+    (check := FileCheck(fix=True, keeps_edits=True, elsewhere=elsewhere)).store(store)
     return check
 
 
@@ -51,9 +51,9 @@ def test_an_edit_in_any_encoding_wins_over_the_other_members_copies(store, encod
 
 def test_names_are_spelled_as_the_command_spells_them(store):
     (store.root / FILE).write_text(
-        '{"aliases": [["Me/Cook:v1", 0, "Big:latest", {"fallbacks": ["Small:Q4"]}]]}'
+        '{"aliases": [["Me/Cook:v1", 0, "Big:latest", {"fallbacks": ["Small"]}]]}'
     )
-    added = Alias("me--cook-v1", 3, "big", Defaults(fallbacks=("small-q4",)), "me/cook:v1")
+    added = Alias("me--cook-v1", 3, "big", Defaults(fallbacks=("small",)), "me/cook:v1")
     assert read_aliases(store) == (*BEFORE, added)
 
 
@@ -68,6 +68,8 @@ def test_names_are_spelled_as_the_command_spells_them(store):
         ('"END"', "17", "expected `str`"),
         ('"big"', '"big one"', "at most 64 letters"),
         ('          "small"', '          "small "', "at most 64 letters"),
+        ('"big"', '"bigg"', 'no model "bigg" is installed (did you mean "big"?)'),
+        ('          "small"', '          "other"', 'no model "other" is installed'),
         ('"version": 2', '"version": 9', "invalid enum value"),
     ],
 )
@@ -81,6 +83,13 @@ def test_a_mistake_is_reported_with_its_line_until_it_is_corrected(store, old, n
     assert (store.root / FILE).read_text() == text
     edit(store, '"old"', '"new"')
     assert (rejected_edit(store), read_aliases(store)[1].defaults.system) == ("", "new")
+
+
+def test_an_edit_waits_until_the_daemon_knows_of_the_model_that_it_names(store):
+    edit(store, '"big"', '"Huge:Q4"')
+    assert 'no model "huge-q4"' in daemons_check(store).rejected_edit
+    assert not daemons_check(store, {"huge-q4"}).rejected_edit
+    assert (rejected_edit(store), read_aliases(store)[1].target) == ("", "huge-q4")
 
 
 def test_a_file_in_a_legacy_encoding_is_reported(store):
