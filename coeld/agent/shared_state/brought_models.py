@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 
 from coeld import state_files
-from coeld.agent.weights.adoption import keep
+from coeld.agent.shared_state.kept_models import keep
 from coeld.errors import BadModelFile, ModelError
 from coeld.store.damage import AnyManifest, installed
 from coeld.store.encoders import Encoders

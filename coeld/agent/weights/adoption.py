@@ -3,16 +3,14 @@
 import logging
 from contextlib import suppress
 
-from msgspec import structs
-
 from coeld import state_files
+from coeld.agent.shared_state.kept_models import keep
 from coeld.errors import BadModelFile
 from coeld.store.damage import AnyManifest, installed
 from coeld.store.encoders import Encoders
 from coeld.store.integrity import manifest_files
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
-from coeld.swarm.models.conflicts import kept_name
 
 log = logging.getLogger(__name__)
 
@@ -59,21 +57,3 @@ def _overwrite(store: Store, manifest: AnyManifest) -> None:
     else:
         Encoders(store).save_manifest(manifest)
     log.warning("%s was damaged, and was replaced by the swarm's", path)
-
-
-def keep(store: Store, name: str, model_hash: str, is_open: bool) -> None:
-    """Give a model its kept name, if it still has that hash. An open chat model also stays under
-    its old name, until the rollout has replaced it. Raises ModelError, OSError."""
-    kept, encoders = kept_name(name, model_hash), Encoders(store)
-    with store.lock():
-        shelf = store if name in store.names() else encoders
-        if (manifest := shelf.manifest(name)).hash != model_hash:
-            return
-        if kept not in shelf.names():
-            if isinstance(manifest, Manifest):
-                store.save(structs.replace(manifest, name=kept))
-            else:
-                encoders.copy(manifest, kept)
-            log.warning("the swarm serves another model as %s: this one is kept as %s", name, kept)
-        if not (is_open and shelf is store):
-            shelf.remove(name)

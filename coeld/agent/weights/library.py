@@ -10,9 +10,9 @@ from typing import Final
 from msgspec import structs
 
 from coeld.agent.shared_state.alias_file import add_aliases, read_aliases
+from coeld.agent.shared_state.kept_models import keep
 from coeld.agent.shared_state.replica import Replica
 from coeld.agent.support.tasks import aligned_delay_s, wait_at_most
-from coeld.agent.weights.adoption import keep
 from coeld.errors import CoeldError, is_store_locked
 from coeld.importing.sources.catalogue import entry_for
 from coeld.importing.sources.names import alias_name, installed_name, model_name

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from coeld.agent.weights.adoption import adopt, keep
+from coeld.agent.shared_state.kept_models import keep
+from coeld.agent.weights.adoption import adopt
 from coeld.errors import ModelError
 from coeld.ids import ModelHash
 from coeld.store.encoders import Encoders
