@@ -23,11 +23,11 @@ class ApiSettings(Struct, frozen=True):
     """Path of the unix socket, at most 107 bytes. "" = $RUNTIME_DIRECTORY/coeld.sock under systemd,
     else $XDG_RUNTIME_DIR/coeld/coeld.sock, else coeld.sock in the state directory."""
     tcp_port: Port = 0
-    """Also serve on this TCP port, for every local user. 0 = off. Programs that expect Ollama try
-    11434."""
+    """Also serve on this TCP port. Accounts that may use the socket need no key there. 0 = off.
+    Programs that expect Ollama try 11434."""
     listen: tuple[Text, ...] = ("127.0.0.1",)
     """Addresses of this device where tcp_port is served; "0.0.0.0" = all, "::" = all of IPv6;
-    127.0.0.1 also serves ::1. Other machines and containers need a key: coeld key add NAME."""
+    127.0.0.1 also serves ::1. Other accounts and machines need a key: coeld key add NAME."""
     mdns_name: Label = "coeld"
     """Clients reach the swarm as NAME.local, which one healthy device holds among those whose
     tcp_port is open to other machines. Give each swarm of a network its own. "" = none."""

@@ -44,8 +44,8 @@ class NetworkSettings(Struct, frozen=True):
     your own broker may use. 0 = any free port."""
     allow_unencrypted: bool = False
     """true = use network.host without a key, too, and accept that prompts, answers and control
-    messages cross the network readable and changeable by anyone on it. Only for networks you trust
-    entirely."""
+    messages cross the network readable and changeable by anyone on it, and by every account of
+    this machine. Only for networks you trust entirely."""
 
 
 class SwarmSettings(Struct, frozen=True):
