@@ -1,6 +1,7 @@
 """What a model may write: right and damaged calls in every notation, and the checks of parsers."""
 
 import json
+import re
 from contextlib import suppress
 from itertools import groupby, pairwise
 
@@ -8,7 +9,7 @@ import numpy as np
 from hypothesis import strategies as st
 
 from coeld.engine.serving.text import dialects
-from coeld.engine.serving.text.dialects import Dialect, Expected, Thoughts
+from coeld.engine.serving.text.dialects import MARKS, Dialect, Expected, Thoughts
 from coeld.engine.serving.text.output_parser import OutputParser
 from coeld.engine.serving.text.schemas import enforceable_tool
 from coeld.engine.serving.text.tokenizer import ModelText
@@ -32,6 +33,7 @@ CALLS = {
 THOUGHTS = *THINKING.items(), ("<|channel|>analysis<|message|>", "<|end|><|start|>assistant")
 PARAMETERS = pick({"type": "object"}) | mostly(SCHEMAS, SCHEMAS.flatmap(damaged), 3)
 LITERALS = VALUES.map(json.dumps) | VALUES.map(repr) | TEXTS | pick("01", "NaN", "٣")
+MARK = re.compile("|".join(map(re.escape, sorted(MARKS, key=len, reverse=True))))
 FORM = OutputFormat(kind="json_schema", value={})
 
 
@@ -56,7 +58,9 @@ def parser_cases(name: str):
         cuts=st.lists(st.integers(0, 120)) | st.just([*range(200)]),
         schema=mostly(PARAMETERS, st.none()),
         thoughts=mostly(st.none(), pick(*THINKING.items(), ("", "</think>")), 2),
-        flags=st.lists(pick("cut", "required", "form", "in_reasoning"), max_size=1),
+        flags=st.lists(pick("cut", "required", "form", "in_reasoning"), max_size=1).flatmap(
+            lambda flags: pick(flags, [*flags, "tokens"])
+        ),
     )
 
 
@@ -70,20 +74,22 @@ def check_parser(dialect: str, output: str, cuts, schema, thoughts, flags) -> bo
         form=FORM if "form" in flags else None,
         thoughts=thoughts and Thoughts(*thoughts),
         in_reasoning="in_reasoning" in flags,
+        tokens=MARKS if "tokens" in flags or dialect == "HARMONY" else frozenset(),
     )
 
-    def parsed(places: list[int]):
-        parser = OutputParser(expected)
+    marks = [*MARK.finditer(output)] if expected.tokens else []
+    whole = {at for mark in marks for at in mark.span()}
+    within = {at for mark in marks for at in range(*mark.span())}
+
+    def parsed(cuts: list[int]):
+        parser, places = OutputParser(expected), sorted({*cuts} - within | whole)
         pieces = [one for a, b in pairwise([0, *places, None]) for one in parser.push(output[a:b])]
         ending = parser.finish("cut" in flags)
         runs = groupby(pieces + ending.pieces, lambda piece: piece.kind)
         return [(kind, "".join(one.text for one in run)) for kind, run in runs], ending.calls
 
-    if expected.dialect.token_only:  # a marker counts only at the end of a piece
-        cuts = [*cuts, *(at + 1 for at, char in enumerate(output) if char == ">")]
-    parts, calls = parsed(sorted(cuts))
-    if not (expected.dialect.token_only or expected.dialect.later_thoughts):
-        assert (parts, calls) == parsed([]), "the result depends on the pieces"
+    parts, calls = parsed(cuts)
+    assert (parts, calls) == parsed([]), "the result depends on the pieces"
     written = iter(output)
     shown = "".join("".join(text for _, text in parts).split())
     assert all(char in written for char in shown), "text was invented or repeated"

@@ -103,6 +103,7 @@ FAMILIES: dict[str, tuple[str, list[Any]]] = {
     "minicpm": (MINICPM, ["<function", "</function>", "<param", "</param>", *QWEN[2:]]),
     "minicpm-plain": (MINICPM, []),
     "plain-markers": (f"{TOOLS}<tool_call>{turns(ALL_CALLS)}{NO_THINKING}", []),
+    "granite3.3": (f"{TOOLS}{{# <|tool_call|> <think> #}}{turns(ALL_CALLS)}", ["<|tool_call|>"]),
     "mistral": (f"{TOOLS}[TOOL_CALLS]{turns(ALL_CALLS)}", ["[TOOL_CALLS]"]),
     "mistral-named": (
         f"{TOOLS}[THINK][TOOL_CALLS][ARGS]{turns(ALL_CALLS)}",

@@ -14,9 +14,9 @@ from tests.harness.chat_models import CONTEXT, CollectedAnswer
 Logits = Callable[[int], np.ndarray]
 
 
-def writing(text: ModelText, wanted: str) -> Logits:
+def writing(text: ModelText, wanted: str | list[int]) -> Logits:
     """Return the logits of a model that wants to write this text and stop."""
-    tokens = [*text.tokens(wanted), text.eos_tokens[-1]]
+    tokens = [*(text.tokens(wanted) if isinstance(wanted, str) else wanted), text.eos_tokens[-1]]
     return lambda at: np.eye(1, text.manifest.shape.vocab, tokens[at], dtype=np.float32)[0]
 
 

@@ -243,7 +243,7 @@ def _expected(text: ModelText, ask: GenerationRequest, prompt: str) -> Expected:
             "messages",
         )
     if prefill_of(ask) and text.dialect is HARMONY:
-        return Expected(HARMONY)  # already in the final channel, which holds no calls
+        return Expected(HARMONY, tokens=text.marks)  # the final channel holds no calls
     # A model that was not trained on tools, and is forced to call one, may never stop calling.
     default = text.knows_tools or not required
     parallel = default if ask.parallel_calls is None else ask.parallel_calls
@@ -257,6 +257,7 @@ def _expected(text: ModelText, ask: GenerationRequest, prompt: str) -> Expected:
         _thoughts(text, ask, prompt),
         bool(open_reasoning(text, ask, prompt)),
         withheld=() if tools else ask.tools,
+        tokens=text.marks,
     )
 
 
@@ -322,7 +323,6 @@ class OutputProcessor:
         self._host = host
         self._is_json = ask.form is not None and ask.form.kind == "json_schema"
         self._requantized_max = 0
-        self._reasoning_tokens = 0
         self._generated_tokens = 0
         self._inherited_tokens = len(ask.relayed.tokens) if ask.relayed else 0
         self._is_relayed = ask.relayed is not None
@@ -345,8 +345,6 @@ class OutputProcessor:
         pieces, stopped = self._stream.push(token)
         pieces = self._within_lines(pieces, is_new)
         stopped |= bool(self._lines and self._lines.is_reached)
-        if any(piece.kind == "reasoning" for piece in pieces):
-            self._reasoning_tokens += 1
         if not is_new:
             return stopped
         if self._sampler.likely:
@@ -441,7 +439,7 @@ class OutputProcessor:
             cached_tokens=min(request.stats.reused or 0, len(request.prompt)),
             devices=tuple(sorted(request.devices)),
             completion_tokens=request.generated,
-            reasoning_tokens=self._reasoning_tokens,
+            reasoning_tokens=self._stream.reasoning_tokens,
             reasoning_budget_reached=bool(self._sampler.budget and self._sampler.budget.is_reached),
             prefill_s=round(request.stats.prefill_s, 6),
             decode_s=round(request.stats.decode_s, 6),

@@ -126,9 +126,11 @@ def _python_calls(text: str) -> Iterator[Parsed]:
 
 def _gemma_calls(text: str) -> Iterator[Parsed]:
     source = Literals(text)
-    while source.take(GEMMA.openers[0] + GEMMA_CALL) or source.take(GEMMA_CALL):
+    source.take(GEMMA.openers[0])
+    while source.take(GEMMA_CALL):
         yield Parsed(source.until("{"), source.members(":", "}"))
         source.take(GEMMA.closers[0])
+        source.take(GEMMA.openers[0])
 
 
 def _xml_calls(text: str, schemas: dict[str, Schema]) -> Iterator[Parsed]:

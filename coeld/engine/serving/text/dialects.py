@@ -39,18 +39,17 @@ class Dialect(NamedTuple):
     """Whether one turn may hold several calls."""
     forced_opening: str = ""
     """Ends the prompt when a call is required; the model continues inside the list."""
-    call_head: str | None = None
-    """What follows the first opener in a call. Together they end reasoning that the model forgot
-    to close; an opener without it is only mentioned there. None: no call ends reasoning."""
+    ends_reasoning: bool = False
+    """A call with the first opener ends reasoning that the model forgot to close."""
     tags: tuple[str, ...] = ()
     """Tokens of calls that also occur in ordinary text, as in `#include <functional>`."""
     token_only: bool = False
-    """Only the opener's own token begins a call. Spelled out, it is text."""
+    """A spelled opener is text even at the start of an answer."""
     later_thoughts: tuple[str, ...] = ()
     """The tokens that begin and end reasoning, if the model also writes them within its text."""
 
 
-HERMES: Final = Dialect("json", ("<tool_call>",), ("</tool_call>",), call_head='\n{"name":')
+HERMES: Final = Dialect("json", ("<tool_call>",), ("</tool_call>",), ends_reasoning=True)
 """Qwen, Hermes, Granite 4, SmolLM3."""
 GRANITE: Final = Dialect(
     "json",
@@ -61,7 +60,7 @@ GRANITE: Final = Dialect(
 )
 """Granite 3.1 does not write its documented marker, and omits calls when forced to."""
 QWEN_CODER: Final = Dialect(
-    "xml", ("<tool_call>", FUNCTION), ("</tool_call>",), call_head=f"\n{FUNCTION}"
+    "xml", ("<tool_call>", FUNCTION), ("</tool_call>",), ends_reasoning=True
 )
 """Also Qwen3.5 and 3.6."""
 QWEN4: Final = Dialect("xml", ("<tool_call>",), ("</tool_call>",), token_only=True)
@@ -72,19 +71,21 @@ LLAMA: Final = Dialect("json", ("<|python_tag|>",), parallel=False)
 """The marker is optional."""
 HARMONY: Final = Dialect("harmony", parallel=False)
 """gpt-oss."""
-LFM: Final = Dialect("python", ("<|tool_call_start|>",), ("<|tool_call_end|>",), call_head="")
+LFM: Final = Dialect(
+    "python", ("<|tool_call_start|>",), ("<|tool_call_end|>",), ends_reasoning=True
+)
 GEMMA: Final = Dialect(
     "gemma",
     ("<|tool_call>",),
     ("<tool_call|>",),
-    call_head="",
+    ends_reasoning=True,
     later_thoughts=("<|channel>", "<channel|>"),
 )
 MINICPM: Final = Dialect(
     "params",
     (FUNCTION_TAG + NAME,),
     ("</function>",),
-    call_head="",
+    ends_reasoning=True,
     tags=(FUNCTION_TAG, "</function>", PARAM, END_PARAM),
 )
 
@@ -133,6 +134,8 @@ class Expected(NamedTuple):
     """It continues reasoning of which the client has the beginning."""
     withheld: tuple[Tool, ...] = ()
     """The prompt shows these tools, but the answer may call none."""
+    tokens: frozenset[str] = frozenset()
+    """These markers have tokens of their own."""
 
     @property
     def has_schema(self) -> bool:
@@ -140,10 +143,14 @@ class Expected(NamedTuple):
         return self.required or (self.form is not None and self.form.kind == "json_schema")
 
     @property
-    def call_in_reasoning(self) -> str:
-        """The start of a call, which ends reasoning; empty if none does."""
-        head = self.dialect.call_head
-        return self.dialect.openers[0] + head if self.tools and head is not None else ""
+    def opener_in_reasoning(self) -> str:
+        """The opener of a call that ends reasoning; empty if none does."""
+        return self.dialect.openers[0] if self.tools and self.dialect.ends_reasoning else ""
+
+
+def token_of(mark: str) -> str:
+    """Return the part of a marker that may be a token."""
+    return mark.removesuffix(NAME)
 
 
 def dialect_of(template: str, added_tokens: Collection[str]) -> Dialect:

@@ -7,7 +7,7 @@ calls here.
 """
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from coeld.engine.serving.text.argument_rules import JSON_OPTIONS, ArgumentRules, Lark
@@ -24,6 +24,7 @@ from coeld.engine.serving.text.dialects import (
     Expected,
 )
 from coeld.engine.serving.text.literal_rules import GemmaRules, PythonRules
+from coeld.engine.serving.text.mentions import SENTENCE, MentionRules
 from coeld.engine.serving.text.param_rules import ParamRules
 from coeld.engine.serving.text.schemas import Schema
 from coeld.engine.serving.text.strings import either, literal
@@ -73,6 +74,8 @@ class _Rules:
         self._lark = Lark(one_line=expected.required)
         self._pad = "" if expected.required else "WS?"
         self._arguments = {tool.name: self._of_schema(tool.parameters) for tool in expected.tools}
+        self._unmarked = UnmarkedRules(expected, self._lark, self._arguments, self._mark)
+        self._mentions = MentionRules(expected, self._lark, marks, self._mark)
 
     def _of_schema(self, schema: Schema) -> str:
         match self._dialect.syntax:
@@ -93,11 +96,14 @@ class _Rules:
     def _plain(self) -> str:
         expected = self._expected
         if not expected.required and not expected.form:
-            free = either(self._text_or_calls()) if expected.tools else self._text_without_calls()
-            tags = self._dialect.tags if expected.tools else ()
-            answer = self._mentioning(tags) + self._later_thoughts() + free
-            unmarked = UnmarkedRules(expected, self._lark, self._arguments, self._mark).answers()
-            return self._after_reasoning(either([answer, *unmarked]), free_text=True)
+            if not expected.tools:
+                text = self._lark.rule(self._text_without_calls())
+                return self._after_reasoning(text, text)
+            answer, text = self._mentions.text_or_calls(self._calls, self._evident_calls)
+            unmarked = self._unmarked.answers()
+            if self._dialect.syntax == "json":
+                unmarked.append(self._unmarked_json())
+            return self._after_reasoning(either([answer, *unmarked]), text)
         if expected.required and self._dialect.forced_opening:
             return f"{self._json_call()} {self._rest_of_list()}"
         answers = [] if expected.required else ["@form"]
@@ -106,75 +112,55 @@ class _Rules:
             answers += [f"{self._mark(opener)} {self._calls(opener)}" for opener in openers]
             if self._dialect is LLAMA:
                 answers.append(self._json_call())
-        return self._after_reasoning(either(answers), free_text=False)
+        return self._after_reasoning(either(answers))
 
-    def _after_reasoning(self, answer: str, free_text: bool) -> str:
-        """Match the answer, after reasoning if there is any; or reasoning that a call ends."""
+    def _after_reasoning(self, answer: str, text: str = "") -> str:
+        """Match the answer, after reasoning if there is any; or reasoning that a call ends. If the
+        answer may be free text, `text` matches the rest of one that has begun."""
         if self._expected.thoughts is None:
             return answer
         begin, end = self._expected.thoughts
-        markers = {*self._dialect.openers, *self._dialect.closers, *self._dialect.tags, GEMMA_QUOTE}
-        markers.discard(self._expected.call_in_reasoning)
-        answer, line_break = self._lark.rule(answer), "" if free_text else r"/\n{1,2}/?"
-        endings = [f"{self._text_until(end)} {line_break} {answer}"]
-        if self._expected.call_in_reasoning:
-            endings.append(self._call_in_reasoning())
-        body = self._mentioning(markers) + either(endings)
+        answer, line_break = self._lark.rule(answer), "" if text else r"/\n{1,2}/?"
+        body = self._mentions.reasoning(end, f"{line_break} {answer}", self._evident_calls)
         if not begin:
             return body
-        openers = [self._mark(begin)]
-        if free_text:  # in which the marker could be spelled out
-            openers.append(self._lark.lazy(f"/{SPACE}/ {literal(begin)}"))
-        return either([f"{either(openers)} {body}", answer])
-
-    def _mentioning(self, markers: Iterable[str]) -> str:
-        """Match free text up to the last of these markers' tokens, which free text cannot hold."""
-        mentions = [self._mark(mark) for mark in sorted(markers) if mark in self._marks]
-        return f"({TEXT} {either(mentions)})* " if mentions else ""
-
-    def _later_thoughts(self) -> str:
-        """Match text up to the last thought or lone closing marker within it."""
-        marks = self._dialect.later_thoughts
-        if not (marks and self._expected.tools and self._marks.keys() >= {*marks}):
-            return ""
-        begin, end = map(self._mark, marks)
-        return f"(/(?s:.+)/ ({begin} {TEXT})? {end})* "
+        if begin in self._marks or not text:
+            return either([f"{self._mark(begin)} {body}", answer])
+        spelled = self._lark.lazy(f"/{SPACE}/ {literal(begin)}")
+        sentence = f"{self._lark.lazy(_regex(SENTENCE))} {text}"
+        return either([f"{spelled} {either([body, sentence])}", answer])
 
     def _text_without_calls(self) -> str:
         """A model that is stopped in the middle of a marker writes the call with a wrong one. So
         where calls are JSON, the answer cannot even begin like one."""
-        openers = self._dialect.openers
-        calls = [f"{TEXT} {either(map(literal, openers))}"]
-        if unmarked := unmarked_heads(self._dialect, self._expected.withheld):
-            calls.append(f"/{SPACE}/ {either(map(literal, unmarked))}")
+        firsts, calls = unmarked_heads(self._dialect, self._expected.withheld), []
         if self._dialect.syntax == "json":
-            firsts = {"{", "[", *(one[0] for one in openers if one not in self._marks)}
-            calls.append(f"/{SPACE}/ {either(map(literal, sorted(firsts)))}")
+            spelled = (one[0] for one in self._dialect.openers if one not in self._marks)
+            firsts += sorted({"{", "[", *spelled})
             heads = [head for tool in self._expected.withheld for head in name_first(tool)]
             calls.append(_regex(rf"{FENCE}(\[{SPACE})?{pattern_of([*heads, ARGUMENTS_FIRST])}"))
-        return self._lark.terminal(f"{TEXT} & ~({either(calls)} {TEXT})")
+        firsts += self._dialect.openers
+        calls.append(f"/{SPACE}/ {either(map(literal, firsts))}")
+        return self._mentions.text_without_calls(calls)
 
-    def _call_in_reasoning(self) -> str:
-        opener, head = self._dialect.openers[0], self._dialect.call_head
-        if not head:
-            return f"{self._text_until(opener)} {self._calls(opener)}"
-        starts = [self._lark.lazy(f"{TEXT} {literal(opener + head)}")]
-        if opener in self._marks:
-            starts.append(f"{TEXT} {self._mark(opener)} {self._lark.lazy(literal(head))}")
-        rest = self._call(FUNCTION) if self._dialect.syntax == "xml" else f"WS? {self._named()}"
-        return f"{either(starts)} {rest} {self._after_call()}"
+    def _evident_calls(self, opener: str) -> str:
+        """Match calls after an opener that may only be mentioned. The model enters this rule by
+        itself, because free text may follow too."""
+        match self._dialect.syntax:
+            case "json":
+                return self._unmarked_json()
+            case "xml":
+                calls = f'{self._unmarked.first_after(opener)} "</function>" {self._after_call()}'
+            case "params":
+                calls = self._param_calls(opener, self._unmarked.first_after(opener))
+            case _:
+                calls = self._unmarked.calls()
+        return self._lark.rule(calls)
 
-    def _text_or_calls(self) -> Iterator[str]:
-        yield TEXT
-        for opener in self._dialect.openers:
-            if self._dialect.token_only:
-                yield f"{TEXT} {self._mark(opener)} {self._calls(opener)}"
-            else:
-                yield f"{self._text_until(opener)} {self._calls(opener)}"
-        if self._dialect.syntax == "json":
-            yield f"{self._unmarked_call(FENCE)} {self._after_call()}"
-            in_list = rf"{FENCE}\[{SPACE}"
-            yield f"{self._unmarked_call(in_list)} {self._rest_of_list()}"
+    def _unmarked_json(self) -> str:
+        single = f"{self._unmarked_call(FENCE)} {self._after_call()}"
+        first = self._unmarked_call(rf"{FENCE}\[{SPACE}")
+        return self._lark.rule(either([single, f"{first} {self._rest_of_list()}"]))
 
     def _unmarked_call(self, before: str) -> str:
         def head(heads: Sequence[Sequence[str]]) -> str:
@@ -212,11 +198,11 @@ class _Rules:
         more = f'({self._mark(opener)} "call:" {call} {close})*' if self._expected.parallel else ""
         return f'"call:" {call} {close} {more}'
 
-    def _param_calls(self, opener: str) -> str:
-        function = self._name_then_arguments(r'"\">" GAP?')
-        call = f"{function} {self._mark(self._dialect.closers[0])}"
-        more = f"(GAP? {self._mark(opener)} {call})* GAP?" if self._expected.parallel else ""
-        return f"{call} {more}"
+    def _param_calls(self, opener: str, first: str = "") -> str:
+        """`first` replaces the rule for the name and the arguments of the first call."""
+        call, close = self._name_then_arguments(r'"\">" GAP?'), self._mark(self._dialect.closers[0])
+        more = f"(GAP? {self._mark(opener)} {call} {close})* GAP?"
+        return f"{first or call} {close} {more if self._expected.parallel else ''}"
 
     def _rest_of_list(self) -> str:
         more = f'("," WS? {self._json_call()})*' if self._expected.parallel else ""
@@ -268,12 +254,11 @@ class _Rules:
     def _harmony(self) -> str:
         """Match reasoning, perhaps a preamble for the user, then the answer or a call."""
         expected, channel, message = self._expected, self._mark(CHANNEL), self._mark(MESSAGE)
-        text = self._lark.terminal(f"{TEXT} & ~({TEXT} {literal(MESSAGE)} {TEXT})")
-        aside = f'{text} {self._mark("<|end|>")} {self._mark("<|start|>")} "assistant"'
+        aside = f'{TEXT} {self._mark("<|end|>")} {self._mark("<|start|>")} "assistant"'
         body = f'((" " | " "? {self._mark("<|constrain|>")} " "?) "json")? {message}'
         answers = []
         if not expected.required:
-            answers.append(f'{channel} "final" {body} {"@form" if expected.form else text}')
+            answers.append(f'{channel} "final" {body} {"@form" if expected.form else TEXT}')
         if expected.tools:
             to, where = '" to=functions."', f'{channel} ("commentary" | "analysis")'
             answers.append(f"{where} {to} {self._name_then_arguments(body)}")
@@ -286,11 +271,6 @@ class _Rules:
         if mark == FUNCTION_TAG + NAME and FUNCTION_TAG in self._marks:
             return f"{self._mark(FUNCTION_TAG)} {self._lark.lazy(literal(NAME))}"
         return f"<[{self._marks[mark]}]>" if mark in self._marks else literal(mark)
-
-    def _text_until(self, mark: str) -> str:
-        """Match free text, then a marker: as its own token or spelled out."""
-        spelled, token = self._lark.lazy(f"{TEXT} {literal(mark)}"), self._mark(mark)
-        return spelled if token == literal(mark) else either([spelled, f"{TEXT} {token}"])
 
 
 def _regex(pattern: str) -> str:

@@ -130,6 +130,10 @@ class ModelText:
         channels = {CHANNEL, MESSAGE} <= self.control.keys()
         spellings = {token.content for _, token in added}
         self.dialect = HARMONY if channels else dialect_of(self.written, spellings)
+        self.marks = frozenset(
+            one for one in spellings & MARKS if one in self.control or one[0] + one[-1] == "<>"
+        )
+        """These markers have tokens that a grammar can tell from their spelling."""
         self.knows_tools = "tools" in self.written
         self._special = {index: spelling for spelling, index in self.control.items()}
         more = self.ids_of(GEMMA_ENDS) if self.ids_of(GEMMA_ENDS[:1]) else ()
@@ -348,6 +352,10 @@ class Stream:
         self._held = ""
         self.stopped_by: str | None = None
         """Holds the stop string that ended the answer."""
+
+    @property
+    def reasoning_tokens(self) -> int:
+        return self._reader.reasoning_tokens if self._reader else 0
 
     def push(self, token: int) -> tuple[list[OutputPiece], bool]:
         """Return what is now certain, and whether a stop text was completed (it is cut off)."""

@@ -1,4 +1,5 @@
-"""Recognizes an answer that begins with a call of an offered tool, but lacks its marker. Pure.
+"""Recognizes a call by the name of an offered tool: at the start of an answer without a marker,
+and after a marker that may only be mentioned. Pure.
 
 A call's head is its text up to the arguments. The parser looks for the same heads that lead the
 grammar into the rules here. Calls in JSON have their own heads (coeld.engine.serving.text.calls).
@@ -36,6 +37,13 @@ HEADS: Final[dict[Dialect, tuple[str, ...]]] = {
     MISTRAL_NAMED: ("{}" + ARGS,),
 }
 """A tool's name replaces the braces."""
+HEADS_AFTER_OPENER: Final = {
+    "python": PYTHON_HEAD,
+    "gemma": HEADS[GEMMA][0],
+    "named": HEADS[MISTRAL_NAMED][0],
+    "xml": HEADS[QWEN4][0],
+    "params": '{}">',
+}
 XML_SUBSCHEMAS_MAX: Final = 512
 """LFM2 may use XML only if its tools have at most this many subschemas, about 100 usual tools. A
 second notation doubles the grammar, and llguidance allows only 65,000 symbols."""
@@ -44,6 +52,11 @@ second notation doubles the grammar, and llguidance allows only 65,000 symbols."
 def unmarked_heads(dialect: Dialect, tools: Sequence[Tool]) -> list[str]:
     heads = HEADS.get(dialect, ()) + (XML_HEADS if _also_in_xml(dialect, tools) else ())
     return [head.format(tool.name) for tool in tools for head in heads]
+
+
+def head_after(opener: str, dialect: Dialect, name: str) -> str:
+    """Return the head of a call that is not in JSON, from the end of its opener on."""
+    return HEADS_AFTER_OPENER[dialect.syntax].format(name).removeprefix(opener)
 
 
 def _also_in_xml(dialect: Dialect, tools: Sequence[Tool]) -> bool:
@@ -73,11 +86,21 @@ class UnmarkedRules:
         if _also_in_xml(dialect, tools):
             as_xml = {one.name: ArgumentRules(self._lark, one.parameters).as_xml() for one in tools}
             return [self._python(), self._xml(XML_HEADS, as_xml)]
-        if dialect is LFM:
-            return [self._python()]
-        if dialect is QWEN4:
-            return [self._xml(HEADS[QWEN4], self._arguments)]
-        return [self._gemma() if dialect is GEMMA else self._named()]
+        return [self._xml(HEADS[QWEN4], self._arguments) if dialect is QWEN4 else self.calls()]
+
+    def calls(self) -> str:
+        """Match calls in the notation of LFM2, Gemma or Mistral, from the first head on."""
+        notations = {"python": self._python, "gemma": self._gemma, "named": self._named}
+        return notations[self._expected.dialect.syntax]()
+
+    def first_after(self, opener: str) -> str:
+        """Match the head and the arguments of a call in XML or in MiniCPM's tags."""
+        dialect = self._expected.dialect
+        gap = "GAP?" if dialect.syntax == "params" else ""
+        return either(
+            f"{self._head(head_after(opener, dialect, name))} {gap} {rule}"
+            for name, rule in self._arguments.items()
+        )
 
     def _python(self) -> str:
         first = either(

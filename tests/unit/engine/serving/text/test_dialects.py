@@ -99,8 +99,8 @@ WRITTEN = [
     *DOCUMENTED,
     ("minicpm", "Sure.\n" + PARAMS.replace("><", ">\n  <").replace("True", "true")),
     ("lfm", 'Sure.<|tool_call_start|>[light(on=true,room="Küche")]<|tool_call_end|>'),
-    ("granite", f"<think>Hm.</think><response>Sure.</response><tool_call>[{CALL}]"),
-    ("granite", f"<think>Hm.</think><response>Sure.<tool_call>[{CALL}]"),
+    ("granite3.3", f"<think>Hm.</think><response>Sure.</response><tool_call>[{CALL}]"),
+    ("granite3.3", f"<think>Hm.</think><response>Sure.<tool_call>[{CALL}]"),
     ("gemma", f"<|channel>thought\n<channel|>Sure.{GEMMA}"),
     ("granite", f"<tool_call>[{CALL}]"),
     ("granite", f"Sure. <function_call> {CALL}"),
@@ -264,7 +264,7 @@ def test_minicpms_tags_are_text_unless_they_begin_a_call(family, name: str, tool
     heard = scripted(family(name), replace(ASK, tools=tools), f"<think>{said}</think>{said}")
     assert (heard.reasoning, heard.text, heard.calls) == (said, said, [])
     with pytest.raises(Forbidden):
-        scripted(family(name), ASK, f'{said} <function name="unknown">')
+        scripted(family(name), ASK, '<function name="unknown">')
 
 
 def test_markers_in_reasoning_and_in_structured_output_are_data(family) -> None:

@@ -1,12 +1,16 @@
 """What models write, taken apart: the same wherever the text is cut."""
 
+import re
+
 import pytest
 
 from coeld.engine.serving.text.dialects import (
+    ASSISTANT_MARKS,
     GRANITE,
     HARMONY,
     HERMES,
     LLAMA,
+    MARKS,
     MISTRAL,
     MISTRAL_NAMED,
     Dialect,
@@ -20,6 +24,9 @@ TOOLS = Tool(name="add"), Tool(name="ad")
 ARGS = '{"a": 1.10, "in": {"name": [3]}, "text": "a } \\" ] { </tool_call>"}'
 CALL = f'{{"name": "add", "arguments": {ARGS}}}'
 TAGGED = f"<tool_call>\n{CALL}\n</tool_call>"
+THINK = Thoughts("<think>", "</think>")
+CHANNEL_TOKENS = MARKS - ASSISTANT_MARKS
+CHANNEL_TOKEN = "|".join(map(re.escape, CHANNEL_TOKENS))
 ANALYSIS = "<|channel|>analysis<|message|>Hm. <|end|><|start|>assistant"
 CALLS = [
     (HERMES, f"<think>\nHm.\n</think>\n\nI look.\n{TAGGED}\n{TAGGED}"),
@@ -55,8 +62,24 @@ def read(pieces: list[str], expected: Expected, cut: bool = False) -> tuple[str,
     return reasoning, text, [*ending.calls]
 
 
+def expecting(dialect: Dialect) -> Expected:
+    thoughts = Thoughts("[THINK]", "[/THINK]") if dialect is MISTRAL_NAMED else THINK
+    return Expected(dialect, TOOLS, thoughts=thoughts, tokens=CHANNEL_TOKENS)
+
+
+def tokens_of(pieces: list[str]) -> list[str]:
+    return [one for piece in pieces for one in re.split(f"({CHANNEL_TOKEN})", piece)]
+
+
+def letters(written: str) -> list[str]:
+    return re.findall(f"{CHANNEL_TOKEN}|.", written, re.DOTALL)
+
+
 def splits(written: str) -> list[list[str]]:
-    return [[*written], *([written[:at], written[at:]] for at in range(len(written)))]
+    """Only the markers of channels are tokens, which are never split."""
+    each = letters(written)
+    halves = (["".join(each[:at]), "".join(each[at:])] for at in range(len(each)))
+    return [each, *map(tokens_of, halves)]
 
 
 @pytest.mark.parametrize(("dialect", "written"), CALLS)
@@ -66,7 +89,7 @@ def test_what_each_family_writes_is_read_wherever_it_is_split(
     texts = [part if part in written else "" for part in ("Hm.", "I look.")]
     calls = [("add", ARGS)] * written.count(ARGS)
     for pieces in splits(written):
-        assert read(pieces, Expected(dialect, TOOLS)) == (*texts, calls), pieces
+        assert read(pieces, expecting(dialect)) == (*texts, calls), pieces
 
 
 @pytest.mark.parametrize(("dialect", "written"), CALLS)
@@ -74,7 +97,7 @@ def test_a_call_that_is_cut_off_is_neither_delivered_nor_leaked(
     dialect: Dialect, written: str
 ) -> None:
     for at in range(len(written) + 1):
-        _, text, calls = read([*written[:at]], Expected(dialect, TOOLS), cut=True)
+        _, text, calls = read(letters(written)[:at], expecting(dialect), cut=True)
         assert not calls
         assert not set(text) & set('{"_='), written[:at]
 
@@ -83,7 +106,7 @@ def test_a_call_that_is_cut_off_is_neither_delivered_nor_leaked(
 @pytest.mark.parametrize("written", TEXTS)
 def test_what_is_no_call_stays_text(dialect: Dialect, written: str) -> None:
     for pieces in splits(written):
-        assert read(pieces, Expected(dialect, TOOLS)) == ("", written, []), pieces
+        assert read(pieces, expecting(dialect)) == ("", written, []), pieces
 
 
 def test_a_prompt_may_have_begun_the_thoughts() -> None:

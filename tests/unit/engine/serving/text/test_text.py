@@ -33,7 +33,7 @@ def shown(
     text: ModelText, tokens: list[int], stop: list[str], prompt: list[int] | None = None
 ) -> tuple[str, bool]:
     """What is text of it, as an answer or, with a prompt, as its continuation."""
-    reader = OutputParser(Expected(text.dialect)) if prompt is None else None
+    reader = OutputParser(Expected(text.dialect, tokens=text.marks)) if prompt is None else None
     stream, found = text.stream(stop, reader, prompt or ()), []
     for token in tokens:
         pieces, stopped = stream.push(token)
