@@ -16,6 +16,7 @@ from tests.harness.page import (
     ask,
     fill,
     last_message,
+    titles,
     wait_for,
 )
 
@@ -197,10 +198,6 @@ def imported(page: Page, text: str) -> str:
 
 def archive(*chats: object) -> str:
     return json.dumps({"format": "coeld-chats", "version": 1, "chats": chats})
-
-
-def titles(page: Page) -> list[str]:
-    return page.locator("nav li > :first-child").all_text_contents()
 
 
 def test_chats_are_searched_renamed_exported_and_imported(url: str, page: Page) -> None:

@@ -14,6 +14,7 @@ from tests.fakes.fake_model import install
 from tests.harness.page import (
     ANSWERED,
     STRANGE_NAME,
+    WARNS_OF_RELOAD,
     Page,
     ask,
     last_message,
@@ -24,7 +25,6 @@ from tests.harness.page import (
 pytestmark = pytest.mark.swarm
 FRAME_READY = "document.querySelector('iframe')?.ready"
 REASONED = "document.querySelector('.reasoning p')?.textContent"
-WARNS_OF_RELOAD = "!dispatchEvent(new Event('beforeunload', { cancelable: true }))"
 
 
 class Pair:

@@ -23,6 +23,7 @@ RESOLVER_RULES = (
 ANSWERED = (
     "document.querySelector('.reply:last-child footer small')?.textContent.includes('tokens')"
 )
+WARNS_OF_RELOAD = "!dispatchEvent(new Event('beforeunload', { cancelable: true }))"
 PHONE = {"viewport": {"width": 390, "height": 844}, "is_mobile": True, "has_touch": True}
 
 
@@ -74,6 +75,10 @@ def fill(page: Page, ident: str, value: str) -> None:
 
 def last_message(page: Page) -> dict[str, Any]:
     return page.evaluate("document.querySelector('#log > :last-child').message")
+
+
+def titles(page: Page) -> list[str]:
+    return page.locator("nav li > :first-child").all_text_contents()
 
 
 def manual_example() -> Callable[..., Iterator[str]]:

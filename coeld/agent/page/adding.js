@@ -1,6 +1,6 @@
 // The dialog that adds a device by an invitation code, or a phone by a QR code. Both need an owner key.
 
-import { askForKey, send } from "./api.js";
+import { askForKey, reasonOf, send } from "./api.js";
 import { byId, commandLine, copyButton, el, prose, svg } from "./dom.js";
 
 const QUIET_MODULES = 4; // scanners need this margin
@@ -39,7 +39,7 @@ async function request(path, body, nodes) {
     const retry = async () => {
       if (await askForKey(error.message)) request(path, body, nodes);
     };
-    result.replaceChildren(el("p", { role: "alert" }, prose(error.message)));
+    result.replaceChildren(el("p", { role: "alert" }, prose(reasonOf(error))));
     if (error.code === "owner_key_needed") result.append(el("button", { click: retry }, "Enter an owner key"));
   }
   result.scrollIntoView({ block: "nearest" });

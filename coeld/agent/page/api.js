@@ -2,11 +2,13 @@
 
 import { byId, prose } from "./dom.js";
 import { fetchAt, HOME } from "./members.js";
+import { shared } from "./stores.js";
 
 const KEY = "coeld.key";
 const OPENED_BY_KEY = ["invalid_api_key", "forbidden_host"];
 const PASSING = ["starting", "not_covered", "overloaded", "engine_gone", "updating"];
 const TIMEOUT_MS = 6000;
+const KEY_CHARS_MAX = 256;
 
 /** What the device refused, in its own words. */
 export class Refusal extends Error {
@@ -20,10 +22,13 @@ export class Refusal extends Error {
   }
 }
 
-const kept = () => {
-  try { return localStorage.getItem(KEY) || ""; } catch { return ""; }
-};
-let key = kept();
+/** What to tell the user about a failed request. The browser's own words would not help. */
+export const reasonOf = (error) => (error instanceof Refusal ? error.message : "The device did not answer. Try again.");
+
+/** `fetch` throws if a header cannot carry the key. In this form, the device refuses it like any wrong key. */
+const sendable = (text) => text.slice(0, KEY_CHARS_MAX).replace(/[^ -~]/g, "?");
+
+let key = shared.get(KEY) ?? "";
 let asking = null;
 let linked = "";
 let current = HOME;
@@ -36,7 +41,7 @@ export function useUrl(url) {
 
 function useKey(text) {
   key = text;
-  try { localStorage.setItem(KEY, key); } catch { /* it is asked for again next time */ }
+  shared.set(KEY, key); // without room, it is asked for again next time
 }
 
 /** Take the key out of a QR code's link. It replaces a stored key only once that is refused, so a
@@ -74,7 +79,7 @@ export function askForKey(why) {
 async function request(url, path, { timeoutMs, ...options }) {
   for (;;) {
     const sent = key;
-    const headers = { ...options.headers, ...(sent && { Authorization: `Bearer ${sent}` }) };
+    const headers = { ...options.headers, ...(sent && { Authorization: `Bearer ${sendable(sent)}` }) };
     const signal = timeoutMs ? AbortSignal.timeout(timeoutMs) : options.signal;
     const response = await fetchAt(url, path, { ...options, headers, signal });
     if (response.ok) return response;

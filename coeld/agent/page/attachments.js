@@ -2,17 +2,20 @@
 // with the chat and has room for only a few megabytes, so images are scaled down and texts limited.
 
 import { byId, el } from "./dom.js";
+import { remember, remembered } from "./stores.js";
 
 const PIXELS_MAX = 1_500_000;
 const JPEG_QUALITY = 0.85;
 const TEXT_BYTES_MAX = 500_000;
 /** Each is { url } for an image, or { name, text }. */
-let attached = [];
+let attached = remembered("attached") ?? [];
 let reading = Promise.resolve();
 
-/** The `images` and `files` of a message, once all are read; they are no longer attached then. */
-export async function take() {
-  await reading;
+/** Resolves once all files are read. */
+export const allRead = () => reading;
+
+/** The `images` and `files` of a message; they are no longer attached then. */
+export function take() {
   const images = attached.flatMap(({ url }) => url ?? []), files = attached.filter(({ url }) => !url);
   attached = [];
   draw();
@@ -68,6 +71,7 @@ function attach(files) {
 }
 
 function draw(errors = []) {
+  remember("attached", attached);
   byId("attached").replaceChildren(
     ...attached.map(({ url, name }, at) =>
       el("button", {
@@ -82,6 +86,7 @@ function remove(at) {
   draw();
 }
 
+draw();
 const picker = byId("image-files");
 byId("attach").addEventListener("click", () => picker.click());
 picker.addEventListener("change", () => {

@@ -1,7 +1,7 @@
 // The dialog of models: what is installed, what could be, whether it fits and how fast it would be.
 
-import { askForKey, get, send } from "./api.js";
-import { byId, el, prose } from "./dom.js";
+import { askForKey, get, reasonOf, Refusal, send } from "./api.js";
+import { byId, el, keepingFocus, prose } from "./dom.js";
 
 const LOOK_MS = 1000;
 const PREDICT_MS = 120_000;
@@ -11,9 +11,13 @@ const dialog = byId("catalogue");
 let catalogue = null;
 let fits = null;
 let predicted = Promise.resolve();
+/** The last prediction failed for a reason that passes. */
+let predictsAgain = false;
 let checking = "";
 let timer = 0;
 let changed = () => {};
+/** Each of these clears when its own kind of request succeeds. */
+const complaints = { list: "", action: "", prediction: "" };
 
 const size = (bytes) => (bytes >= 1e9 ? `${(bytes / 1e9).toFixed(1)} GB` : `${Math.ceil(bytes / 1e6)} MB`);
 const pace = (speed) => (speed ? `, about ${speed.toFixed(speed < 10 ? 1 : 0)} tokens a second predicted` : "");
@@ -25,45 +29,52 @@ export function onChange(listener) {
 }
 
 export function openCatalogue() {
-  complain("");
+  complain({ list: "", action: "", prediction: "" });
   dialog.showModal();
   look();
   predicted = predict();
 }
 
-function complain(text) {
-  byId("catalogue-error").textContent = text;
-  byId("catalogue-error").hidden = !text;
+function complain(changes) {
+  const text = Object.values(Object.assign(complaints, changes)).find(Boolean) ?? "", place = byId("catalogue-error");
+  if (place.textContent !== text) place.textContent = text;
+  place.hidden = !text;
 }
 
 async function look() {
   const before = names();
   try {
     catalogue = await get("catalogue");
+    complain({ list: "" });
     draw();
   } catch (error) {
-    complain(error.message);
+    complain({ list: error instanceof Refusal ? error.message : "The device does not answer. The page keeps trying." });
   }
-  if (before !== undefined && before !== names()) {
-    changed();
-    predicted = predict();
-  }
+  const hasChanged = before !== undefined && before !== names();
+  if (hasChanged) changed();
+  if (hasChanged || (predictsAgain && !complaints.list)) predicted = predict();
   clearTimeout(timer);
   if (dialog.open) timer = setTimeout(look, LOOK_MS);
 }
 
 /** Takes the device some seconds, so the list is shown without waiting for it. */
 async function predict() {
-  fits = await get("catalogue/fits", PREDICT_MS).catch((error) => {
-    complain(`Speeds cannot be predicted: ${error.message}`);
-    return {};
-  });
+  predictsAgain = false;
+  try {
+    fits = await get("catalogue/fits", PREDICT_MS);
+    complain({ prediction: "" });
+  } catch (error) {
+    predictsAgain = !(error instanceof Refusal) || error.passing;
+    if (predictsAgain) return;
+    fits = {};
+    complain({ prediction: `Speeds cannot be predicted: ${error.message}` });
+  }
   if (catalogue) draw();
 }
 
 async function act(method, path, body) {
-  complain("");
-  await send(method, path, body).catch((error) => complain(error.message));
+  complain({ action: "" });
+  await send(method, path, body).catch((error) => complain({ action: reasonOf(error) }));
   look();
 }
 
@@ -72,7 +83,7 @@ async function install(name) {
   const model = catalogue.available.find((one) => one.name === name);
   checking = name;
   draw();
-  if (model.kind === "chat") await predicted;
+  await predicted;
   checking = "";
   const fit = fitOf(model);
   const question = `${name} does not fit this swarm. ${fit?.text}. Download ${size(model.download_bytes)} anyway?`;
@@ -88,7 +99,9 @@ const aliasText = ({ targets: [first, ...fallbacks], answering }) => (fallbacks.
   ? `Uses ${first}, and falls back to ${fallbacks.join(", then ")}. ${answering} answers now.`
   : `Another name for ${first}`);
 
-function draw() {
+const draw = () => keepingFocus(dialog, drawLists);
+
+function drawLists() {
   byId("catalogue-locked").hidden = catalogue.may_manage;
   const { installation, installed, available, aliases = [] } = catalogue;
   const defaultIsAlias = aliases.some((alias) => alias.default);
@@ -121,7 +134,7 @@ function fill(id, models) {
 }
 
 function fitOf({ name, kind }) {
-  if (kind !== "chat") return null;
+  if (!kind || kind === "alias") return null;
   if (!fits || checking === name) return { text: "Checking whether it fits…" };
   const fit = fits[name];
   if (!fit) return null;
@@ -140,6 +153,10 @@ function smallerOf({ name, kind }) {
   return { name: file.name, type, installed, text };
 }
 
+/** With `disabled`, a button would lose the focus. */
+const button = (text, label, isOff, click) =>
+  el("button", { "aria-label": label, "aria-disabled": isOff ? "true" : null, click: isOff ? null : click }, text);
+
 function row({ model, fit, smaller, mayManage, busy, running, error }) {
   const { name, description, licence, installed } = model;
   const tags = [model.default && "default", model.kind !== "chat" && model.kind, installed && model.state !== "closed" && model.state,
@@ -148,18 +165,18 @@ function row({ model, fit, smaller, mayManage, busy, running, error }) {
     !installed && model.download_bytes && `${size(model.download_bytes)} to download`, licence];
   const [label, click] = installed ? ["Remove", remove] : running ? ["Cancel", discard] : ["Install", install];
   const offered = mayManage && (model.kind || running);
-  return el("li", { "data-model": name },
+  return el("li", { "data-model": name, "data-key": name },
     el("div", {},
       el("strong", {}, name), tags.filter(Boolean).map((tag) => el("small", { class: "tag" }, tag)),
       el("p", {}, about.filter(Boolean).join(" · ")),
       fit && el("p", { class: fit.bad ? "fit bad" : "fit" }, fit.text),
       smaller && el("p", { class: "smaller" }, smaller.text),
       smaller && mayManage && !smaller.installed
-        ? el("button", { "aria-label": `Install ${smaller.name}`, disabled: Boolean(busy), click: () => pull(smaller.name) }, `Install ${smaller.type}`)
+        ? button(`Install ${smaller.type}`, `Install ${smaller.name}`, busy, () => pull(smaller.name))
         : null,
       error && el("p", { class: "bad", role: "alert" }, prose(error)),
       el("div", { class: "stages" })),
-    offered ? el("button", { "aria-label": `${label} ${name}`, disabled: label === "Install" && Boolean(busy), click: () => click(name) }, label) : null);
+    offered ? button(label, `${label} ${name}`, label === "Install" && busy, () => click(name)) : null);
 }
 
 function progress({ stages, waiting }) {

@@ -1,49 +1,78 @@
-// The chats that this browser keeps: one entry of localStorage each, so that tabs do not undo each
-// other's. Where the browser keeps nothing (private windows may not), they last as long as the page.
+// The chats that this browser keeps: one entry of localStorage each, which all tabs merge with their copy.
+// A running answer has a small entry of its own, so that a chat with images is not written every second.
+// A chat that finds no room waits in the tab's own store, and is saved once there is room.
 
-const PREFIX = "coeld.chat.";
-const memory = new Map();
+import { newId, Replica } from "./replica.js";
+import { own, parsed, shared } from "./stores.js";
 
-let persistent = false; // in a frame, even reading `localStorage` may throw
+const CHAT = "coeld.chat.", ANSWER = "coeld.answer.";
 
-const storage = (() => {
-  try {
-    localStorage.setItem(PREFIX, "");
-    localStorage.removeItem(PREFIX);
-    persistent = true;
-    return localStorage;
-  } catch (error) {
-    persistent = error.name === "QuotaExceededError" && localStorage.length > 0; // full, but readable
-    return persistent ? localStorage : {
-      getItem: (name) => memory.get(name) ?? null,
-      setItem: (name, text) => memory.set(name, text),
-      removeItem: (name) => memory.delete(name),
-    };
-  }
-})();
-
-const names = () => (persistent ? Object.keys(storage) : [...memory.keys()]);
-
-/** The chats of this page by their ids: one object each, which a running answer writes into. */
+/** By the chats' ids: { replica, seen, wrote }, the last two being texts of the chat's entry. */
 const live = new Map();
-/** The browser had no room for these. They stay listed, so that they can be exported. */
+/** These are the ids of the chats that found no room. They stay listed, so that they can be exported. */
 const unsaved = new Set();
+let changed = () => {};
 
-function read(name) {
-  try {
-    const kept = JSON.parse(storage.getItem(name));
-    if (!Array.isArray(kept?.messages)) return null;
-    if (!(live.get(kept.id)?.at >= kept.at)) live.set(kept.id, kept); // another tab went on with it
-    return live.get(kept.id);
-  } catch {
-    return null;
+/** `listener` is called when another tab has changed something. */
+export function onChange(listener) {
+  changed = listener;
+}
+
+export const anyUnsaved = () => unsaved.size > 0;
+export const exists = (chat) => live.get(chat.id)?.replica.chat === chat;
+
+function entryOf(id) {
+  if (!live.has(id)) live.set(id, { replica: new Replica(id) });
+  return live.get(id);
+}
+
+function chatIn(text) {
+  const found = parsed(text);
+  return Array.isArray(found?.messages) && found.messages.every(Boolean) ? found : null;
+}
+
+/** Take in what other tabs have stored. Returns whether the stored chat lacks something of this tab's. */
+function pull(id) {
+  const text = shared.get(CHAT + id), seen = live.get(id)?.seen;
+  if (seen && !text) drop(id);
+  const stored = text !== seen && chatIn(text);
+  const isAhead = stored && Object.assign(entryOf(id), { seen: text }).replica.merge(stored);
+  const answer = parsed(shared.get(ANSWER + id));
+  if (answer) live.get(id)?.replica.mergeAnswer(answer);
+  return isAhead;
+}
+
+function push(id) {
+  const entry = live.get(id), text = JSON.stringify(entry.replica), answer = shared.get(ANSWER + id);
+  shared.remove(ANSWER + id); // the chat includes it, and may need its room
+  if (shared.set(CHAT + id, text)) {
+    entry.seen = entry.wrote = text;
+    unsaved.delete(id);
+    own.remove(CHAT + id);
+    return true;
   }
+  if (answer) shared.set(ANSWER + id, answer);
+  unsaved.add(id);
+  own.set(CHAT + id, text);
+  return false;
+}
+
+function drop(id) {
+  live.delete(id);
+  unsaved.delete(id);
+  own.remove(CHAT + id);
+  shared.remove(ANSWER + id);
+}
+
+/** The chat with this id as it is now, if there is one. It is always the same object. */
+export function find(id) {
+  if (pull(id)) push(id);
+  return live.get(id)?.replica.chat;
 }
 
 /** All, the newest first. */
 export const all = () =>
-  [...new Set([...names().filter((name) => name.startsWith(PREFIX)).map(read).filter(Boolean), ...unsaved])]
-    .sort((one, other) => other.at - one.at);
+  [...new Set([...shared.names(CHAT), ...unsaved])].map(find).filter(Boolean).sort((one, other) => other.at - one.at);
 
 /** Unicode does not split these into a letter and an accent. */
 const PLAIN_LETTERS = { æ: "ae", đ: "d", ı: "i", ł: "l", ø: "o", œ: "oe", ς: "σ", ß: "ss" };
@@ -65,28 +94,50 @@ export function search(query) {
 /** A new chat, with the id `wanted` if that is free. */
 export function begin(wanted = "") {
   const isFree = /^\w{1,32}$/.test(wanted) && !live.has(wanted);
-  const id = isFree ? wanted : `${Date.now().toString(36)}${Math.random().toString(36).slice(2, 8)}`;
-  live.set(id, { id, title: "", at: Date.now(), messages: [] });
-  return live.get(id);
+  return Object.assign(entryOf(isFree ? wanted : newId()).replica.chat, { title: "", at: Date.now() });
 }
 
 /** Returns false when the browser has no room. What was deleted stays so. */
 export function keep(chat) {
-  try {
-    if (live.has(chat.id)) storage.setItem(PREFIX + chat.id, JSON.stringify(chat));
-    unsaved.delete(chat);
-  } catch {
-    unsaved.add(chat);
-  }
-  return !unsaved.has(chat);
+  pull(chat.id);
+  return !exists(chat) || push(chat.id);
 }
+
+/** Save a running answer of a chat that has been kept since the answer began. */
+export function keepAnswer(chat, message) {
+  const isSaved = find(chat.id) === chat && !unsaved.has(chat.id)
+    && shared.set(ANSWER + chat.id, JSON.stringify(live.get(chat.id).replica.answer(message)));
+  if (!isSaved) keep(chat);
+}
+
+const keepUnsaved = () => [...unsaved].forEach((id) => keep(live.get(id).replica.chat));
 
 export function forget(chat) {
-  live.delete(chat.id);
-  unsaved.delete(chat);
-  storage.removeItem(PREFIX + chat.id);
+  drop(chat.id);
+  shared.remove(CHAT + chat.id);
+  keepUnsaved();
 }
 
-/** Another tab has changed something. */
-export const onChange = (listener) =>
-  addEventListener("storage", (event) => event.key?.startsWith(PREFIX) && listener());
+function catchUp() {
+  [...live.keys()].forEach(find);
+  changed();
+}
+
+addEventListener("storage", ({ key, newValue }) => {
+  if (key?.startsWith(CHAT) && newValue === null) {
+    const entry = live.get(key.slice(CHAT.length));
+    if (entry?.wrote === shared.get(key)) shared.remove(key); // this tab's write has crossed the deletion
+  }
+  const isRoomMade = !key || (newValue === null && !key.startsWith(ANSWER));
+  if (isRoomMade) keepUnsaved();
+  catchUp();
+});
+addEventListener("pageshow", ({ persisted }) => persisted && catchUp()); // it got no events meanwhile
+
+for (const id of own.names(CHAT)) {
+  const waiting = chatIn(own.get(CHAT + id));
+  if (!waiting) continue;
+  entryOf(id).replica.merge(waiting);
+  unsaved.add(id);
+}
+keepUnsaved();

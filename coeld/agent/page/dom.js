@@ -25,6 +25,31 @@ export const mathml = (tag, properties, children) => filled(document.createEleme
 
 export const byId = (id) => document.getElementById(id);
 
+const controlsOf = (node) => [...node?.querySelectorAll("a, button, summary") ?? []];
+
+/** Run `change`, which replaces nodes in `place`. If the focused control goes, its successor gets the
+ * focus: the one at the same position in the row with the same `data-key`, or in `place`. */
+export function keepingFocus(place, change) {
+  const old = document.activeElement, key = old?.closest("[data-key]")?.dataset.key;
+  const row = () => (key ? place.querySelector(`[data-key="${CSS.escape(key)}"]`) : place);
+  const at = controlsOf(row()).indexOf(old);
+  change();
+  if (at < 0 || document.activeElement === old) return;
+  const controls = controlsOf(row());
+  (controls[at] ?? controls.at(-1))?.focus({ preventScroll: true });
+}
+
+/** Fill a part of the page with `nodes(told)` if `told` has changed: what somebody reads, selects or hears stays. */
+export function renew(id, told, nodes) {
+  const place = byId(id), text = JSON.stringify(told);
+  if (place.told === text) return;
+  place.told = text;
+  keepingFocus(place, () => {
+    const fresh = nodes(told), old = place.childNodes;
+    if (fresh.length !== old.length || fresh.some((node, at) => node !== old[at])) place.replaceChildren(...fresh);
+  });
+}
+
 /** The same width as in page.css. */
 export const phone = matchMedia("(max-width: 46rem)");
 

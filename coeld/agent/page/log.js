@@ -3,6 +3,7 @@
 
 import { copyButton, el, progressBar } from "./dom.js";
 import { MarkdownView } from "./markdown.js";
+import { isBeingWritten } from "./replica.js";
 import { timeLeft } from "./verdict.js";
 
 const NEAR_PX = 80;
@@ -27,8 +28,8 @@ export function draw(log, chat, busy, actions) {
   }
   // The newest is formatted first. Only the last message changes, so others that are far away are skipped.
   for (let node = log.lastChild; node; node = node.previousSibling) {
-    const last = node === log.lastChild;
-    if (node.view && (last || node.view.wanted || !node.settled)) update(node, node.message, last, busy && last, actions.again);
+    const last = node === log.lastChild, grows = (busy && last) || isBeingWritten(node.message);
+    if (node.view && (last || node.view.wanted || !node.settled)) update(node, node.message, last, grows, actions.again);
     node.settled = !last;
   }
   if (follows) log.scrollTop = log.scrollHeight;
@@ -116,8 +117,12 @@ function update(node, message, last, busy, again) {
   ]).filter(Boolean));
 }
 
-function told({ answeredBy, tokens, speed, forgotten, omitted, cut, repeats, budgetReached, notice }, unformatted) {
+function told(message, unformatted) {
+  const { answeredBy, tokens, speed, forgotten, omitted, cut, repeats, budgetReached, notice } = message;
   const parts = answeredBy ? [answeredBy] : [];
+  const hasText = message.content || message.reasoning;
+  if (message.tooLarge) parts.push("the model will not see this question later either");
+  else if (hasText ? message.incomplete : !message.error && tokens == null) parts.push("incomplete: it was stopped before its end");
   if (tokens) parts.push(`${tokens} tokens${notice ? " after the interruption" : ""}`);
   if (speed) parts.push(`${speed.toFixed(1)} a second`);
   if (forgotten) parts.push(`without the oldest ${forgotten} messages: the context is full`);

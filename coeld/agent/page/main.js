@@ -2,24 +2,42 @@
 
 import { get } from "./api.js";
 import { exportChats, importChats } from "./archive.js";
-import { take } from "./attachments.js";
+import { allRead, take } from "./attachments.js";
 import { onChange, openCatalogue } from "./catalogue.js";
 import * as chats from "./chats.js";
-import { byId, el, phone } from "./dom.js";
+import { byId, el, phone, renew } from "./dom.js";
 import { draw } from "./log.js";
 import { checkSettings, onSettingsChange, showSettings } from "./settings.js";
+import { remember, remembered } from "./stores.js";
 import { look, setBusy } from "./swarm.js";
-import { answer, anyRunning, isRunning, stop } from "./talk.js";
+import { answer, anyRunning, isRunning, isRunningElsewhere, stop } from "./talk.js";
 
 const MODELS_MS = 3000;
-const NO_ROOM = "This browser has no room for more chats: export them and delete old ones, or this one is lost with the page.";
+const ELSEWHERE_MS = 1000; // a tab that dies in an answer sends no event
+const BUSY = "This chat is busy: another tab is answering in it. You can send when that answer has ended.";
+const DELETED = "The chat was deleted in another tab, so this is a new one.";
 const text = byId("text"), send = byId("send"), log = byId("log"), model = byId("model");
 const byTouch = matchMedia("(pointer: coarse)");
-let chat = chats.all()[0] ?? chats.begin();
+let chat = resumed() ?? chats.all()[0] ?? chats.begin();
+let wasDeleted = false; // the chat that was shown before this one
+let timer = 0;
 let waits = false;
 let jumps = false; // to the end of the chat
 let listed = "";
-let hasChosen = false; // until then, the menu follows the default model
+
+// What a reload keeps
+
+/** A chat without messages is not stored, so the tab keeps its settings. */
+function rememberPlace() {
+  const { id, at, ...blank } = chat;
+  remember("place", chat.messages.length ? { id } : { blank });
+  remember("draft", text.value);
+}
+
+function resumed() {
+  const { id, blank } = remembered("place") ?? {};
+  return blank ? Object.assign(chats.begin(), blank) : id && chats.find(id);
+}
 
 // What is shown
 
@@ -29,9 +47,15 @@ function refresh() {
   waits = true;
   requestAnimationFrame(() => {
     waits = false;
-    const busy = isRunning(chat);
+    const busy = isRunning(chat), elsewhere = isRunningElsewhere(chat);
+    const note = elsewhere ? BUSY : wasDeleted ? DELETED : "";
+    renew("elsewhere", note, () => [note]);
+    byId("elsewhere").hidden = !note;
+    byId("no-room").hidden = !chats.anyUnsaved();
+    clearTimeout(timer);
+    if (elsewhere) timer = setTimeout(refresh, ELSEWHERE_MS);
     document.body.classList.toggle("fresh", chat.messages.length === 0); // first, since a hidden log cannot scroll
-    draw(log, chat, busy, { again, edit, refresh });
+    draw(log, chat, busy || elsewhere, { again, edit, refresh });
     if (jumps) log.scrollTop = log.scrollHeight;
     jumps = false;
     showSettings(chat);
@@ -44,17 +68,21 @@ function refresh() {
 function drawList() {
   const query = byId("search").value, found = chats.search(query);
   byId("chats-note").textContent = query && !found.length ? "No chat matches." : "";
-  byId("chat-list").replaceChildren(...found.map((one) =>
-    el("li", { class: one.id === chat.id && "current" },
-      el("button", { "aria-current": one.id === chat.id && "true", click: () => open(one) }, one.title || "…"),
-      el("button", { class: "icon quiet rename", "aria-label": `Rename ${one.title}`, click: () => rename(one) }, "✎"),
-      el("button", { class: "icon quiet delete", "aria-label": `Delete ${one.title}`, click: () => remove(one) }, "✕"))));
+  const on = (id, action) => () => chats.find(id) && action(chats.find(id));
+  renew("chat-list", found.map(({ id, title }) => [id, title, id === chat.id]), (rows) => rows.map(([id, title, isShown]) =>
+    el("li", { class: isShown && "current", "data-key": id },
+      el("button", { "aria-current": isShown && "true", click: on(id, open) }, title || "…"),
+      el("button", { class: "icon quiet rename", "aria-label": `Rename ${title}`, click: on(id, rename) }, "✎"),
+      el("button", { class: "icon quiet delete", "aria-label": `Delete ${title}`, click: on(id, remove) }, "✕"))));
 }
 
 function open(one) {
+  const isFirst = one === chat && !one.messages.length; // a browser without chats has no place to return to yet
   chat = one;
+  if (!isFirst) rememberPlace();
+  wasDeleted = false;
   jumps = true;
-  choose(one.model);
+  showModel();
   document.body.classList.remove("chats-open");
   drawList();
   refresh();
@@ -65,10 +93,9 @@ function rename(one) {
   const title = prompt("Name of this chat", one.title)?.trim();
   if (!title) return;
   one.title = title;
-  one.at += 1; // other tabs see a change, but it keeps its place in the list
-  const saved = chats.keep(one);
+  chats.keep(one);
   drawList();
-  if (!saved) byId("chats-note").textContent = NO_ROOM;
+  refresh();
   if (!byTouch.matches) text.focus();
 }
 
@@ -76,34 +103,50 @@ function remove(one) {
   if (!confirm(`Delete “${one.title}”?`)) return;
   stop(one);
   chats.forget(one);
-  if (one.id === chat.id) chat = chats.all()[0] ?? chats.begin();
-  open(chat);
+  open(one.id === chat.id ? chats.all()[0] ?? chats.begin() : chat);
+}
+
+/** Show what other tabs have changed. What is typed stays, also if its chat is gone. */
+function catchUp() {
+  if (chats.find(chat.id) !== chat) {
+    stop(chat);
+    chat = chats.begin();
+    wasDeleted = true;
+    rememberPlace();
+  }
+  showModel();
+  drawList();
+  refresh();
 }
 
 // Asking
 
-function keep(one) {
-  one.at = Date.now();
-  if (!chats.keep(one)) one.messages.at(-1).error = NO_ROOM;
+function keepSettings(one) {
+  if (one.messages.length) chats.keep(one);
+  rememberPlace();
+  refresh();
 }
 
-async function ask(one, previous) {
-  one.model = model.value;
-  const answered = answer(one, model.value, refresh, previous);
-  one.at = Date.now();
-  chats.keep(one);
-  open(one);
-  await answered;
-  keep(one);
+function mayAsk() {
+  const before = chat;
+  if (chats.find(chat.id) !== chat) catchUp();
   refresh();
+  return chat === before && !isRunning(chat) && !isRunningElsewhere(chat) && checkSettings();
+}
+
+function ask(one, previous) {
+  one.model = model.value;
+  answer(one, model.value, refresh, previous);
+  open(one);
 }
 
 const isEmpty = ({ content, images, files }) => !content && !images && !files;
 const titleOf = ({ content, files }) => content.split("\n")[0].slice(0, 60) || files?.[0].name || "Image";
 
 async function submit() {
-  if (isRunning(chat) || !checkSettings()) return;
-  const attached = await take(), message = { role: "user", content: text.value.trim(), ...attached };
+  await allRead();
+  if (!mayAsk()) return;
+  const message = { role: "user", content: text.value.trim(), ...take() };
   if (isEmpty(message)) return;
   chat.title ||= titleOf(message);
   chat.messages.push(message);
@@ -112,13 +155,14 @@ async function submit() {
 }
 
 function again() {
-  if (!isRunning(chat) && checkSettings()) ask(chat, chat.messages.pop());
+  if (mayAsk()) ask(chat, chat.messages.pop());
 }
 
 /** Ask a changed question in place of the old one and all that followed it. */
 function edit(message, content) {
+  if (!mayAsk()) return;
   const at = chat.messages.indexOf(message), edited = { ...message, content };
-  if (isRunning(chat) || at < 0 || isEmpty(edited) || !checkSettings()) return;
+  if (at < 0 || isEmpty(edited)) return;
   chat.messages.splice(at, Infinity, edited);
   if (at === 0 && chat.title === titleOf(message)) chat.title = titleOf(edited);
   ask(chat);
@@ -129,9 +173,10 @@ function showSwarm(shown) {
   byId("show-swarm").setAttribute("aria-expanded", String(shown));
 }
 
-/** Select a model, if it is in the menu. */
-function choose(name) {
-  if ([...model.options].some((one) => one.value === name && !one.disabled)) model.value = name;
+/** Select the chat's model if it is in the menu, and else the default one. */
+function showModel() {
+  const usable = [...model.options].filter((one) => !one.disabled);
+  model.value = (usable.find((one) => one.value === chat.model) ?? usable[0])?.value;
 }
 
 /** The menu is rebuilt only when it changes, which would close it. The default model is listed first. */
@@ -140,13 +185,12 @@ async function listModels() {
   const now = JSON.stringify(data?.map(({ id, x_coeld }) => [id, x_coeld.reasoning_switch]));
   if (!data || now === listed) return;
   listed = now;
-  const chosen = (hasChosen && model.value) || chat.model;
   const noChat = (one) => one.x_coeld.kind !== "chat";
   model.replaceChildren(...data.map((one) =>
     el("option", { value: one.id, disabled: noChat(one), "data-reasoning": one.x_coeld.reasoning_switch },
       noChat(one) ? `${one.id} (${one.x_coeld.kind})` : one.id)));
   if (data.every(noChat)) model.prepend(el("option", { value: "", selected: true }, "no model yet"));
-  choose(chosen);
+  showModel();
   refresh();
 }
 
@@ -157,6 +201,8 @@ byId("composer").addEventListener("submit", (event) => {
   if (isRunning(chat)) stop(chat);
   else submit();
 });
+send.addEventListener("click", (event) => event.detail > 1 && event.preventDefault()); // it would undo the first click
+text.addEventListener("input", rememberPlace);
 text.addEventListener("keydown", (event) => {
   if (event.key !== "Enter" || event.shiftKey || event.isComposing || byTouch.matches) return;
   event.preventDefault();
@@ -176,15 +222,16 @@ byId("new-chat").addEventListener("click", () => open(chats.begin()));
 byId("open-chats").addEventListener("click", () => document.body.classList.add("chats-open"));
 byId("close-chats").addEventListener("click", () => document.body.classList.remove("chats-open"));
 byId("show-catalogue").addEventListener("click", openCatalogue);
-model.addEventListener("change", () => (hasChosen = true));
-model.addEventListener("change", look);
-model.addEventListener("change", refresh);
+model.addEventListener("change", () => {
+  chat.model = model.value;
+  keepSettings(chat);
+  look();
+});
 onChange(listModels);
 byId("show-swarm").addEventListener("click", () => showSwarm(document.body.classList.contains("no-swarm")));
-onSettingsChange((one) => one.messages.length && keep(one));
+onSettingsChange(keepSettings);
 byId("search").addEventListener("input", drawList);
-byId("export").addEventListener("click", exportChats);
-byId("rescue").addEventListener("click", exportChats);
+for (const id of ["export", "rescue", "export-unsaved"]) byId(id).addEventListener("click", exportChats);
 byId("import").addEventListener("click", () => byId("import-file").click());
 byId("import-file").addEventListener("change", async ({ target }) => {
   if (!target.files.length) return;
@@ -194,16 +241,12 @@ byId("import-file").addEventListener("change", async ({ target }) => {
   byId("chats-note").textContent = report;
   refresh();
 });
-addEventListener("beforeunload", (event) => byId("origin-lost").hidden || event.preventDefault());
-addEventListener("pagehide", () => chats.all().filter(isRunning).forEach(keep));
+addEventListener("beforeunload", (event) => (byId("origin-lost").hidden && !chats.anyUnsaved()) || event.preventDefault());
 document.addEventListener("visibilitychange", look);
-chats.onChange(() => {
-  drawList();
-  if (!isRunning(chat)) chat = chats.all().find(({ id }) => id === chat.id) ?? chat;
-  refresh();
-});
+chats.onChange(catchUp);
 
 showSwarm(!phone.matches);
+text.value = remembered("draft") ?? "";
 open(chat);
 look();
 listModels();

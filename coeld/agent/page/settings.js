@@ -9,6 +9,8 @@ const INPUTS = {
 const LABELS = { temperature: "temperature", kl_budget: "prompt pruning", reasoning_budget_tokens: "reasoning budget" };
 const THINK = { on: true, off: false };
 let shown = null;
+/** The inputs stand for these values. Another tab may have changed the chat since. */
+const values = {};
 
 const hasSwitch = () => Boolean(byId("model").selectedOptions[0]?.hasAttribute("data-reasoning"));
 
@@ -16,7 +18,9 @@ export const requestFields = ({ temperature, kl_budget, reasoning, reasoning_bud
   ({ temperature, kl_budget, reasoning_budget_tokens, think: hasSwitch() ? THINK[reasoning] : undefined });
 
 export function showSettings(chat) {
-  if (chat !== shown) for (const [name, input] of Object.entries(INPUTS)) input.value = chat[name] ?? "";
+  for (const [name, input] of Object.entries(INPUTS)) {
+    if (chat !== shown || chat[name] !== values[name]) input.value = (values[name] = chat[name]) ?? "";
+  }
   shown = chat;
   INPUTS.reasoning.hidden = !hasSwitch();
   const numbers = Object.entries(LABELS).map(([name, label]) => chat[name] != null && `${label} ${chat[name]}`);
@@ -37,6 +41,7 @@ for (const [name, input] of Object.entries(INPUTS)) {
   input.addEventListener("input", () => {
     if (!input.value || !input.validity.valid) delete shown[name];
     else shown[name] = input.type === "number" ? input.valueAsNumber : input.value;
+    values[name] = shown[name];
     showSettings(shown);
   });
 }

@@ -1,7 +1,7 @@
 // The panel beside the chat: looks at /status now and then and shows the swarm, in a picture and in words.
 
 import { currentUrl, get, Refusal } from "./api.js";
-import { byId, el, phone, progressBar, prose } from "./dom.js";
+import { byId, el, phone, progressBar, prose, renew } from "./dom.js";
 import { facts, ranges } from "./facts.js";
 import { deviceName, obstacle, statusFromAny, survivors } from "./failover.js";
 import { HOME } from "./members.js";
@@ -13,8 +13,8 @@ const REQUESTS_SHOWN = 4;
 const count = (number) => number.toLocaleString("en");
 const mb = (bytes) => count(Math.round(bytes / 1e6));
 
-/** The list is rebuilt at every change, so this keeps which devices the reader has folded or unfolded. */
-const unfolded = new Map();
+/** A device keeps its row, so that the row stays folded or unfolded, and keeps the focus. */
+const rows = new Map();
 let busyHere = false;
 let timer = 0;
 let failures = 0;
@@ -107,13 +107,6 @@ export function showVerdict(verdict, findings = []) {
     all.map(({ name, found, advice }) => el("li", {}, el("strong", {}, `${name}: ${found}`), prose(advice))));
 }
 
-/** Fill a part of the page if it changes: what somebody reads, selects or hears stays. */
-function renew(id, told, nodes) {
-  const place = byId(id), text = JSON.stringify(told);
-  if (place.told !== text) place.replaceChildren(...nodes(told));
-  place.told = text;
-}
-
 /** Grey the panel, and remove all figures that would pass for live ones. */
 function showStale(error) {
   travel(false);
@@ -154,9 +147,15 @@ function device(one, showsRelease) {
   ].map((parts) => parts.filter(Boolean).join(" · ")).filter(Boolean);
   const facts = [one.state, one.here && one.share && `${one.share} %`, one.mine && "this device", one.trouble];
   const title = [el("strong", {}, one.name), el("small", {}, facts.filter(Boolean).join(" · "))];
-  const toggle = ({ target }) => unfolded.set(one.node, target.open);
-  return el("li", { class: `c${one.colour} ${one.stateClass} ${one.trouble && "troubled"}` }, one.here
-    ? el("details", { open: unfolded.get(one.node) ?? !phone.matches, toggle },
-      el("summary", { class: "title" }, title), lines.map((line) => el("span", {}, line)))
-    : el("div", { class: "title" }, title));
+  const item = rows.get(one.node) ?? el("li", { "data-key": one.node });
+  rows.set(one.node, item);
+  item.details ??= el("details", { open: !phone.matches }, el("summary", { class: "title" }));
+  item.className = `c${one.colour} ${one.stateClass} ${one.trouble && "troubled"}`;
+  const [summary, ...oldLines] = item.details.children;
+  summary.replaceChildren(...title);
+  oldLines.forEach((line) => line.remove());
+  summary.after(...lines.map((line) => el("span", {}, line)));
+  if (!one.here) item.replaceChildren(el("div", { class: "title" }, title));
+  else if (item.firstChild !== item.details) item.replaceChildren(item.details);
+  return item;
 }

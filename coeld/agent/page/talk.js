@@ -1,20 +1,31 @@
 // Runs at most one answer for each chat, and writes it into the chat's last message. An interrupted
-// answer continues from the text and the reasoning that have arrived.
+// answer continues from the text and the reasoning that have arrived. These are saved as they arrive,
+// marked as incomplete, so that they outlive a tab that is ended without notice.
 
 import { forApi } from "./attachments.js";
+import * as chats from "./chats.js";
 import { deviceName, watchedStream } from "./failover.js";
+import { isBeingWritten } from "./replica.js";
 import { requestFields } from "./settings.js";
 
 const PATIENCE_MS = 120_000; // for a swarm that starts or organises itself
 const AGAIN_MS = 500;
 const INTERRUPTIONS_MAX = 5; // the request itself may be what brings engines down
+const SAVE_MS = 1000;
+/** All tabs share six HTTP/1 connections to a device. Two stay free for its status and for formatting. */
+const STREAMS_MAX = /^h[23]/.test(performance.getEntriesByType("navigation")[0]?.nextHopProtocol) ? Infinity : 4;
+/** By the chats' ids: { chat, reply, control }. */
 const running = new Map();
 
 export const isRunning = (chat) => running.has(chat.id);
+export const isRunningElsewhere = (chat) => !isRunning(chat) && chat.messages.some(isBeingWritten);
 export const anyRunning = () => running.size > 0;
-export const stop = (chat) => running.get(chat.id)?.abort();
+export const stop = (chat) => running.get(chat.id)?.control.abort();
 
 const isSaid = (message) => message.content || message.images || message.files;
+const isTooLarge = ({ code, status }) => code === "context_length_exceeded" || status === 413;
+/** A question that was too large would push all earlier messages out of the prompt. */
+const sendable = (messages) => messages.filter((message, at) => isSaid(message) && !messages[at + 1]?.tooLarge);
 
 /** Append an answer to the chat; `changed` is called whenever there is something to show. `previous`
  * is the answer that it replaces, whose text is kept unless the new one succeeds. */
@@ -25,26 +36,73 @@ export async function answer(chat, model, changed, previous) {
   const system = chat.system?.trim() ? [{ role: "system", content: chat.system }] : [];
   const { kl_budget, ...fields } = requestFields(chat);
   const body = {
-    messages: [...system, ...chat.messages.filter(isSaid).slice(forgotten).map(forApi)],
+    messages: [...system, ...sendable(chat.messages).slice(forgotten).map(forApi)],
     ...(model && { model }), ...fields, stream_options: { include_usage: true }, return_progress: true,
     x_coeld: { truncate_ahead: true, kl_budget },
   };
-  const reply = { role: "assistant", content: "", model, forgotten, previous: previous?.previous ?? previous?.content };
+  const reply = {
+    role: "assistant", content: "", model, forgotten, previous: previous?.previous ?? previous?.content,
+    incomplete: true, askedAt: Date.now(), writtenAt: Date.now(),
+  };
+  const run = { chat, reply, control };
+  const progressed = () => {
+    if (Math.abs(Date.now() - reply.writtenAt) >= SAVE_MS) save(run);
+    changed();
+  };
+  const timer = setInterval(progressed, SAVE_MS / 2);
   chat.messages.push(reply);
-  running.set(chat.id, control);
+  chat.at = Date.now();
+  running.set(chat.id, run);
+  chats.keep(chat);
   changed();
   try {
-    await insist(body, reply, control.signal, changed);
+    await awaitTurn(reply, control.signal);
+    await insist(body, reply, control.signal, progressed);
     delete reply.previous;
+    delete reply.incomplete;
   } catch (error) {
     if (!control.signal.aborted) reply.error = error.message;
-    if (previous?.content && !reply.content) chat.messages.splice(-1, 1, { ...previous, error: reply.error });
+    if (isTooLarge(error) && !reply.content) reply.tooLarge = true;
+    const restored = (one) => (one === reply ? { ...previous, error: reply.error } : one);
+    if (previous?.content && !reply.content) chat.messages = chat.messages.map(restored);
   } finally {
-    delete reply.waiting;
-    delete reply.prompt;
+    clearInterval(timer);
     running.delete(chat.id);
+    finish(run);
     changed();
   }
+}
+
+/** Another tab may have deleted the chat or replaced the answer, which ends it. */
+function save({ chat, reply, control }) {
+  if (!reply.writtenAt) return;
+  reply.writtenAt = Math.max(Date.now(), reply.writtenAt + 1);
+  chats.keepAnswer(chat, reply);
+  if (!chats.exists(chat) || !chat.messages.includes(reply)) control.abort();
+}
+
+function finish({ chat, reply, control }) {
+  control.abort();
+  for (const name of ["waiting", "prompt", "askedAt", "writtenAt"]) delete reply[name];
+  chat.at = Date.now();
+  chats.keep(chat);
+}
+
+document.addEventListener("visibilitychange", () => running.forEach(save));
+addEventListener("pagehide", () => running.forEach(finish));
+
+async function pause(signal) {
+  await new Promise((resolve) => setTimeout(resolve, AGAIN_MS));
+  signal.throwIfAborted();
+}
+
+async function awaitTurn(reply, signal) {
+  const isEarlier = (one) => isBeingWritten(one) && one.askedAt < reply.askedAt;
+  while (chats.all().filter(({ messages }) => messages.some(isEarlier)).length >= STREAMS_MAX) {
+    reply.waiting = `a browser can receive ${STREAMS_MAX} answers at once. This one starts when it is its turn.`;
+    await pause(signal);
+  }
+  delete reply.waiting;
 }
 
 /** Ask until the answer is complete, for as long as the swarm may recover. */
@@ -81,8 +139,7 @@ async function insist(body, reply, signal, changed) {
       reply.waiting = error.message;
       delete reply.prompt;
       changed();
-      await new Promise((resolve) => setTimeout(resolve, AGAIN_MS));
-      signal.throwIfAborted();
+      await pause(signal);
     }
   }
 }
