@@ -116,7 +116,10 @@ LAYERS = {
 """Each folder imports only those before it."""
 WIRING = {
     "engine": {"__init__", "__main__", "process"},
-    "agent": {"__init__", "assembly", "device", "node_driver", "process", "status_report"},
+    "agent": {
+        *("__init__", "assembly", "device", "node_driver", "process", "prompt_sweeper"),
+        "status_report",
+    },
 }
 
 FILE_LINES_MAX = 500

@@ -34,6 +34,7 @@ from coeld.agent.device import LocalDevice
 from coeld.agent.forwarding.protocol import MemberLoad
 from coeld.agent.joining.membership import Membership
 from coeld.agent.node_driver import NodeDriver
+from coeld.agent.prompt_sweeper import PromptSweeper
 from coeld.agent.status_report import StatusReporter
 from coeld.agent.support.tasks import aligned_delay_s, cancel_and_wait, report_loop_error
 from coeld.host import state_dir
@@ -128,7 +129,7 @@ class Agent:
 
     async def _run_parts(self, reporter: StatusReporter, sockets: list[socket.socket]) -> None:
         parts, device = self._parts, self._device
-        api, driver = _http_api(parts, reporter), NodeDriver(parts)
+        api, driver, sweeper = _http_api(parts, reporter), NodeDriver(parts), PromptSweeper(parts)
         library, present = parts.models.library, parts.node.perception.present
         first_install = await asyncio.to_thread(
             FirstInstall, parts.config, library, parts.installer, present, parts.deliver
@@ -145,6 +146,7 @@ class Agent:
             "weights": parts.weights.run(),
             "store": parts.models.run(),
             "repair": parts.repair.run(),
+            "saved-prompts": sweeper.run(),
             "installer": parts.installer.run(),
             "first-install": first_install.run(),
             "node": driver.run(),
@@ -176,6 +178,7 @@ class Agent:
                 await asyncio.wait((hand_over,))
                 await _announce_departure(device, driver)
             await cancel_and_wait([*tasks, *ends])
+        await sweeper.finish()
 
     def _give_way(self) -> None:
         self._cloned = True

@@ -31,6 +31,7 @@ from coeld.engine.serving.bench.calibrate import KernelCalibration
 from coeld.engine.serving.open_model import OpenModel
 from coeld.engine.serving.slot import EngineSlot, SlotServices
 from coeld.engine.serving.text_encoders import TextEncoders
+from coeld.host import saved_prompts
 from coeld.host.heap import give_memory_back, resident_bytes
 from coeld.ids import NodeId
 from coeld.trust.accounts import LocalAccounts
@@ -183,7 +184,7 @@ class Engine:
         self._paths.outdate()
         for model in self._models():
             model.kv.flush()
-        folder = Path(self._options.calibration).with_name(disk_cache.FOLDER)
+        folder = Path(self._options.calibration).with_name(saved_prompts.FOLDER)
         self._start("disk-cache", lambda: disk_cache.delete_pages(folder))
 
     def _passes(self) -> int:

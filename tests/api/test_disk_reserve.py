@@ -69,7 +69,7 @@ def test_the_disk_cache_keeps_the_reserve_and_keys_can_use_it(tmp_path: Path, ca
         chat = {"messages": [{"role": "user", "content": "a"}], "max_tokens": 1}
         assert device.request("POST", "/v1/chat/completions", chat)[0] == 200
         device.stop()
-        assert not [*card.glob("prefix-cache/conversations/*")]
+        assert not [*card.glob("prefix-cache/*.conversations.*/*")]
 
 
 def test_no_weights_are_fetched_into_the_reserve_and_all_members_say_so(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from coeld.engine.serving.conversations.recall import Recall
+from coeld.host.saved_prompts import conversations_stem
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.wire.requests import GenerationRequest, Message
@@ -28,7 +29,6 @@ pytestmark = pytest.mark.swarm
 LONG = SAMPLED | {"logit_bias": {0: -100, 2: -100}}
 """The tiny model's end tokens are ruled out."""
 SCHEMA = {"type": "array", "items": {"enum": ["north", "south"]}, "minItems": 9, "maxItems": 12}
-CONVERSATIONS = "state/prefix-cache/conversations"
 Json = dict[str, Any]
 
 
@@ -124,9 +124,8 @@ def test_three_chats_at_one_address_outlive_a_device(trio) -> None:
 @pytest.mark.slow
 def test_a_member_that_returns_shares_the_spellings_that_it_has_saved(trio, dated_store) -> None:
     question, saver = Message(role="user", content="What day is it?"), trio.devices[2]
-    name = f"{CONVERSATIONS}/{dated_store.manifest('tiny').hash}.json"
     saver.kill()
-    recall = Recall(saver.folder / name)
+    recall = Recall(conversations_stem(saver.state, dated_store.manifest("tiny").hash))
     spelled = Message(role="assistant", content="Monday", spelling=("M", "o", "n", "day!"))
     recall.keep_spelling(GenerationRequest(messages=(question,)), spelled)
     recall.save()
@@ -140,8 +139,6 @@ def test_a_member_that_returns_shares_the_spellings_that_it_has_saved(trio, date
     remembered = answer(saver, question.content)
     assert remembered[-40:] != answer(saver, "Then: What day is it?")[-40:]
     until(lambda: all(answer(each, question.content) == remembered for each in trio.devices))
-    for device in trio.devices:
-        until(lambda folder=device.folder / CONVERSATIONS: [*folder.glob("*.json")])
 
 
 def streamed(device: Device, path: str, body: Json, stack: ExitStack) -> Iterator[Json]:

@@ -16,6 +16,7 @@ from coeld.agent.joining.state import SwarmState
 from coeld.agent.shared_state.replica import Replica
 from coeld.diagnosis.absence import SEARCHING
 from coeld.errors import BadRequest, ModelError
+from coeld.host import saved_prompts
 from coeld.host.disk_threads import import_in_thread
 from coeld.settings.network import SwarmSettings
 from coeld.trust import join_token
@@ -49,8 +50,8 @@ def already_joined(key: SwarmKey | None, token: Token | None) -> SwarmKey | None
 
 
 def leave(state_dir: Path, replica: Replica) -> SharedTable:
-    """Delete the key, and return the last table. The caller clears the roster. Raises BadRequest,
-    OSError."""
+    """Delete the saved prompts and the key, and return the last table. The caller clears the
+    roster. Raises BadRequest, OSError."""
     key, table = replica.key, replica.table
     if key is None:
         raise BadRequest("this device is in no swarm that it could leave.")
@@ -60,6 +61,7 @@ def leave(state_dir: Path, replica: Replica) -> SharedTable:
     if ids:
         used = list(dict.fromkeys(_used(state_dir) + ids))[-USED_MAX:]
         state_files.write(state_dir / USED_FILE, "\n".join(used).encode())
+    saved_prompts.clear(state_dir)  # first, so that a power cut cannot skip it
     replica.replace_key(None)
     return table
 

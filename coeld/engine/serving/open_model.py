@@ -4,7 +4,6 @@ The daemon's engine, `coeld bench` and `coeld eval` all put it together here, so
 what is measured is what runs.
 """
 
-import shutil
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -38,6 +37,7 @@ from coeld.engine.parallel.waits import WaitTuner
 from coeld.engine.serving.budget import context_of, is_survivor, lacks_kv_memory, share_memory
 from coeld.engine.serving.text.tokenizer import Context, ModelText
 from coeld.errors import NoModel, Overloaded, PeerError
+from coeld.host import saved_prompts
 from coeld.host.heap import give_memory_back
 from coeld.host.memory import read_memory
 from coeld.ids import Lot, NodeId
@@ -137,17 +137,16 @@ class OpenModel:
             )
 
     def _open_disk_cache(self, options: EngineOptions, kernels_name: str) -> None:
-        identity = f"{self.manifest.hash} {NUMERICS} {kernels_name}"
+        form = f"{NUMERICS} {kernels_name}"
         if self.gpu.status.state == "active":
-            identity += " gpu"
+            form += " gpu"
             if options.prefix_cache_disk_mb:
                 self.runner.gpu.calls += 1  # the GPU may have computed what earlier starts left
-        folder = Path(options.calibration).with_name(disk_cache.FOLDER)
+        folder = Path(options.calibration).with_name(saved_prompts.FOLDER)
         if bytes_max := options.prefix_cache_disk_mb * 1_000_000:
-            reserve_bytes = options.disk_reserve_bytes
-            self.kv.disk = disk_cache.DiskCache(self.kv, folder, bytes_max, identity, reserve_bytes)
-        else:
-            shutil.rmtree(folder, ignore_errors=True)
+            self.kv.disk = disk_cache.DiskCache(
+                self.kv, folder, bytes_max, self.manifest.hash, form, options.disk_reserve_bytes
+            )
 
     def close(self) -> None:
         """Fail all requests, and release the connections, the workers and the offloader."""

@@ -18,7 +18,6 @@ from typing import Final, assert_never
 
 from coeld.engine.model.activity import Activity
 from coeld.engine.model.experts import ExpertSet
-from coeld.engine.model.kv_cache import disk_cache
 from coeld.engine.model.progress import PROGRESS, pausing
 from coeld.engine.parallel.transport.client import PING_IDLE_S, Peers
 from coeld.engine.parallel.transport.connection import Introduction
@@ -34,6 +33,7 @@ from coeld.engine.serving.loader import FAILURES, Loader
 from coeld.engine.serving.open_model import OpenModel
 from coeld.engine.serving.pruning.pruner import Pruner
 from coeld.engine.serving.self_test import self_test
+from coeld.host import saved_prompts
 from coeld.host.heap import give_memory_back
 from coeld.ids import ModelHash, NodeId
 from coeld.store.manifest import Manifest
@@ -297,9 +297,9 @@ class EngineSlot:
         self._report_opened(model)
         folder = Path(self._options.calibration).with_name("pruning")
         self.jobs.pruner = Pruner(model, folder, self._report_pruning)
-        path = folder.with_name(disk_cache.FOLDER) / "conversations" / f"{manifest.hash}.json"
+        stem = saved_prompts.conversations_stem(folder.parent, manifest.hash)
         reserve_bytes = self._options.disk_reserve_bytes
-        recall = Recall(path if self._options.prefix_cache_disk_mb else None, reserve_bytes)
+        recall = Recall(stem if self._options.prefix_cache_disk_mb else None, reserve_bytes)
         self.jobs.turns = TurnTracker(model.text, recall, model.kv.has_state)
         self._informed = set()
         model.text.images.warn_of_limit()

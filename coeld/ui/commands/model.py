@@ -40,6 +40,7 @@ from coeld.ui.models.precision import (
     check_precision_arguments,
     has_precision_arguments,
 )
+from coeld.ui.models.saved_prompts import deleting_prompts
 from coeld.wire.defaults import NO_DEFAULTS, PARAMETERS
 from coeld.wire.demand import Alias
 from coeld.wire.status import ModelStatus
@@ -294,7 +295,8 @@ def _remove_model(args: argparse.Namespace, store: Store, aliases: list[Alias]) 
     holders = row.devices if row else []
     if isinstance(kept, Encoders):
         kept.decline(args.name)
-    kept.remove(args.name)
+    with deleting_prompts(args, store, args.name):
+        kept.remove(args.name)
     if len(holders) < 2:
         set_own_defaults(store, args.name, NO_DEFAULTS)
     print(f"removed {args.name} from {store.root}")

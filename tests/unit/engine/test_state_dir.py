@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coeld.engine.model.kv_cache.disk_cache import FOLDER
+from coeld.host.saved_prompts import FOLDER
 from coeld.store.store import Store
 from coeld.trust import RENEW
 from lab.engines.trusted import member, swarm

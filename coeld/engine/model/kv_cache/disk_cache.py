@@ -5,12 +5,13 @@ read only by fetches (coeld.engine.parallel.kv_copies.fetcher), also those of ot
 layout may differ after a restart. No lock is held during I/O, and the scheduler uses only the index
 in memory.
 
-    MODEL-EPOCH/PAGE.SHARDS   a set of shards, their packed bytes, and a CRC-32 of name and contents
-    conversations/            see coeld.engine.serving.conversations.recall
-    allowance                 at its modification time, the allowance for writes was zero
+The file MODEL.FORM-EPOCH/PAGE.SHARDS.TENANT holds a set of shards, their packed bytes, and a CRC-32
+of name and contents. FORM is a hash of all else that the bytes depend on, PAGE the page's digest
+and bits, and SHARDS a hash of the set. Its modification time is that of its last use. The agent may
+delete any file at any time (coeld.host.saved_prompts).
 
-MODEL is a hash of all that the bytes depend on, PAGE the page's digest and bits, and SHARDS a hash
-of the set. All models share the limits. A file's modification time is that of its last use.
+All models share the limits. At the modification time of the file `allowance`, the allowance for
+writes was zero.
 """
 
 import contextlib
@@ -36,12 +37,11 @@ from coeld.engine.model.kv_cache.kv_cache import KVCache
 from coeld.engine.model.kv_cache.page import Copy, Prefix
 from coeld.engine.model.kv_cache.page_format import ShardSet
 from coeld.engine.model.limits import Clock
+from coeld.host.saved_prompts import ALLOWANCE, tenant_in, with_tenant
 from coeld.settings.device import RESERVE_FACTOR
 from coeld.store.store import free_bytes
 from coeld.wire.health import DISK_STALL_S
 
-FOLDER: Final = "prefix-cache"
-ALLOWANCE: Final = "allowance"
 DAY_S: Final = 86_400
 CRC_BYTES: Final = 4
 TOUCH_S: Final = 600
@@ -58,6 +58,7 @@ log = logging.getLogger(__name__)
 class _Entry:
     """Describes the files of one page."""
 
+    tenant: int = 0
     pieces: frozenset[ShardSet] = frozenset()
     used_s: float = 0.0
 
@@ -96,14 +97,14 @@ class DiskCache:
     It is thread-safe. Its own thread runs while there is something to write."""
 
     def __init__(
-        self, kv: KVCache, root: Path, bytes_max: int, identity: str, reserve_bytes: int = 0
+        self, kv: KVCache, root: Path, bytes_max: int, model: str, form: str, reserve_bytes: int = 0
     ) -> None:
-        """Read the index, and bring `kv` to the epoch of the files. `identity` names the model's
-        hash, the numerics version and the kernels. The cache shrinks to keep `reserve_bytes` free
-        on the disk."""
+        """Read the index, and bring `kv` to the epoch of the files. `model` is the model's hash,
+        and `form` names the numerics version and the kernels. The cache shrinks to keep
+        `reserve_bytes` free on the disk."""
         self._kv, self._root, self._bytes_max = kv, root, bytes_max
         self._kept_free_bytes = int(reserve_bytes * RESERVE_FACTOR)
-        self._model = _hash(identity.encode())
+        self._model = f"{model}.{_hash(form.encode())}"
         self._header_bytes = kv.formats[16].shards.size // 8 + 1
         self._changed = threading.Condition()
         self._writing = self._closed = self._warned = False
@@ -150,28 +151,30 @@ class DiskCache:
             self._closed = True
 
     def _stored_epochs(self) -> dict[int, Path]:
-        found = (
-            (re.fullmatch(rf"{self._model}-(\d{{1,18}})", p.name), p) for p in _list(self._root)
-        )
+        pattern = re.compile(rf"{re.escape(self._model)}-(\d{{1,18}})")
+        found = ((pattern.fullmatch(path.name), path) for path in _list(self._root))
         return {int(match[1]): path for match, path in found if match}
 
     def _read_index(self) -> None:
         """Few sets of shards occur, so one header is read for each."""
         sets: dict[str, ShardSet] = {}
         for path in _list(self._epoch.folder):
-            page, _, name = path.name.partition(".")
+            if (tenant := tenant_in(path.name)) is None:
+                continue
+            page, _, name = path.stem.partition(".")
             if name not in sets:
                 with contextlib.suppress(OSError), path.open("rb") as file:
                     header = file.read(self._header_bytes)
                     sets[_hash(header)] = int.from_bytes(header, "little")
             if name in sets:
-                self._epoch.index.setdefault(page, _Entry()).pieces |= {sets[name]}
+                self._epoch.index.setdefault(page, _Entry(tenant)).pieces |= {sets[name]}
 
     def _header(self, shards: ShardSet) -> bytes:
         return shards.to_bytes(self._header_bytes, "little")
 
     def _path(self, epoch: _Epoch, prefix: Prefix, shards: ShardSet) -> Path:
-        return epoch.folder / f"{_name(prefix)}.{_hash(self._header(shards))}"
+        path = epoch.folder / f"{_name(prefix)}.{_hash(self._header(shards))}"
+        return with_tenant(path, _entry(epoch, prefix).tenant)
 
     def _read(self, epoch: _Epoch, prefix: Prefix, shards: ShardSet) -> Copy | None:
         path, size = self._path(epoch, prefix, shards), prefix.format.packed_bytes(shards)
@@ -186,7 +189,7 @@ class DiskCache:
         return None
 
     def _forget(self, path: Path) -> None:
-        page, _, name = path.name.partition(".")
+        page, _, name = path.stem.partition(".")
         with self._changed:
             if path.parent == self._epoch.folder and (entry := self._epoch.index.get(page)):
                 entry.pieces -= {some for some in entry.pieces if _hash(self._header(some)) == name}
@@ -215,6 +218,8 @@ class DiskCache:
                 self._touch(epoch, backlog)
                 for prefix, shards in backlog.items():
                     self._save(epoch, prefix, shards)
+            except FileNotFoundError:  # the agent has deleted the folder of a removed model
+                pass
             except OSError as error:
                 if not self._warned:
                     log.warning("prompts are not saved for the next start: %s", error)
@@ -240,7 +245,7 @@ class DiskCache:
                 path = self._path(epoch, prefix, shards)
                 try:
                     os.utime(path, (used_s, used_s))
-                except FileNotFoundError:  # another model has needed the room
+                except FileNotFoundError:  # evicted for another model, or deleted by the agent
                     self._forget(path)
             entry.used_s = used_s
 
@@ -270,14 +275,16 @@ class DiskCache:
                 self._write(epoch, prefix, copy)
 
     def _write(self, epoch: _Epoch, prefix: Prefix, copy: Copy) -> None:
-        path, unfinished = self._path(epoch, prefix, copy.shards), epoch.folder / "unfinished"
+        path, tenant = self._path(epoch, prefix, copy.shards), _entry(epoch, prefix).tenant
+        unfinished = with_tenant(epoch.folder / "page.unfinished", tenant)
         parts, used_s = [memoryview(self._header(copy.shards)), copy.data.data], _used_s(prefix)
         with open(unfinished, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             file.writelines([*parts, _crc(path, parts)])
         os.utime(unfinished, (used_s, used_s))
         unfinished.replace(path)
         with self._changed:
-            epoch.index.setdefault(_name(prefix), _Entry(used_s=used_s)).pieces |= {copy.shards}
+            entry = epoch.index.setdefault(_name(prefix), _Entry(tenant, used_s=used_s))
+            entry.pieces |= {copy.shards}
 
     def _spend(self, size: int) -> bool:
         """Take bytes from the allowance, a token bucket that fills in a day."""
@@ -307,8 +314,6 @@ class DiskCache:
         and the disk."""
         files = []
         for folder in _list(self._root):
-            if re.fullmatch("[0-9a-f]{64}", folder.name):  # a page of an older numerics version
-                folder.unlink(missing_ok=True)
             for path in _list(folder):
                 with contextlib.suppress(FileNotFoundError):
                     found = path.stat()
@@ -342,7 +347,7 @@ def _name(prefix: Prefix) -> str:
 
 
 def _entry(epoch: _Epoch, prefix: Prefix) -> _Entry:
-    return epoch.index.get(_name(prefix)) or _Entry()
+    return epoch.index.get(_name(prefix)) or _Entry(prefix.tenant)
 
 
 def _stored(epoch: _Epoch, prefix: Prefix) -> ShardSet:

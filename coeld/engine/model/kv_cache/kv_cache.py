@@ -163,6 +163,7 @@ class KVCache:
             for index in range(len(table.sealed), tokens // PAGE_TOKENS):
                 page, parent = table.pages[index], table.sealed[-1] if index else None
                 table.sealed.append(self.copies.child(page.format, parent, page.keys))
+                table.sealed[-1].tenant = table.tenant
                 shards = page.complete & self._worth_copying(table, index)
                 if table.prompt_pages >= SAVED_PAGES_MIN or page.sealed & shards:
                     saved[table.sealed[-1]] = shards & ~self._temporary(table, page)

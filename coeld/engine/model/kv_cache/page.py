@@ -63,6 +63,8 @@ class Prefix:
     used_s: float = -math.inf
     written_s: float = -math.inf
     """Its newest copy has arrived at this time, or its page was last written before a seal."""
+    tenant: int = 0
+    """A sequence of this tenant has sealed it here."""
     page: "Page | None" = None
     copies: tuple[Copy, ...] = ()
     copied: ShardSet = 0

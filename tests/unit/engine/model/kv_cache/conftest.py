@@ -26,7 +26,7 @@ def restart(device, tmp_path):
             drain(running[node])
             running[node].close()
         running[node] = made = device(node)
-        made.model.kv.disk = DiskCache(made.model.kv, tmp_path / node, bytes_max, identity)
+        made.model.kv.disk = DiskCache(made.model.kv, tmp_path / node, bytes_max, identity, "")
         return made
 
     return start

@@ -1,6 +1,5 @@
 """What the disk cache writes, keeps and deletes on real engines, and what a bad disk costs."""
 
-import shutil
 import threading
 from pathlib import Path
 from random import Random
@@ -11,9 +10,9 @@ import pytest
 from coeld.engine.model.kv_cache import disk_cache
 from coeld.engine.model.kv_cache.disk_cache import DiskCache
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
+from coeld.host.saved_prompts import tenant_in
 from coeld.wire.health import DISK_STALL_S
-from lab.daemons.driver import ROOT
-from lab.engines.span_devices import A, B, random_tokens, routed
+from lab.engines.span_devices import A, B, drain, random_tokens, routed
 from lab.waiting import until
 from tests.harness.cached_turns import begin, finishes, turn
 
@@ -134,8 +133,14 @@ def test_a_folder_that_cannot_be_written_is_reported_once(restart, tmp_path, cap
     assert caplog.text.count("prompts are not saved") == 1
 
 
-@pytest.mark.parametrize("sample", ["prefix-cache-1", "prefix-cache-2"])
-def test_pages_of_older_numerics_are_cleared_away(restart, tmp_path, sample) -> None:
-    shutil.copytree(ROOT / "tests/samples" / sample, tmp_path / A)
-    restart()
-    assert not [*(tmp_path / A).iterdir()]
+def test_a_page_is_saved_under_its_tenant_and_written_anew_after_a_sweep(restart, tmp_path) -> None:
+    for tenant, prompt in (7, PROMPT), (0, OTHER):
+        restart().ask(1, prompt, cache_prompt=True, tenant=tenant)
+    asked = restart()
+    assert sorted(tenant_in(path.name) for path in files(tmp_path)) == [0] * 4 + [7] * 4
+    for path in tmp_path.glob("*/*/*.7"):
+        path.unlink()
+    for _ in range(2):
+        assert asked.ask(1, PROMPT, cache_prompt=True, tenant=7).generated == 1
+        drain(asked)
+    assert restart().ask(1, PROMPT, cache_prompt=True, tenant=7).stats.reused == FULL

@@ -17,6 +17,7 @@ from coeld.engine.serving.conversations.turns import TurnTracker
 from coeld.engine.serving.text.dialects import HARMONY, LABELS, thoughts_after
 from coeld.engine.serving.text.prompts import prompt_of
 from coeld.engine.serving.text.tokenizer import Context, ModelText
+from coeld.host.saved_prompts import conversations_stem, sweep
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.store import Store
 from coeld.wire.fair_queue import Ticket
@@ -241,13 +242,31 @@ def test_the_date_is_that_of_the_device_that_was_asked(text_of, clock, cache_pro
 
 @pytest.mark.parametrize("damaged", [False, True])
 def test_a_spelling_survives_a_restart(text_of, tmp_path, damaged: bool) -> None:
-    text, path = text_of("preserving"), tmp_path / "cache" / "model.json"
+    text, path = text_of("preserving"), conversations_stem(tmp_path, "model")
     (before := ScriptedServer(text, path)).answer(ASKING, "milk", calls=True)
     before.tracker.recall.save()
-    for file in path.parent.iterdir() if damaged else ():
-        file.write_text('{"depends_on": {"format": 1}, "value": [1]}')
+    for file in path.parent.glob("*/*") if damaged else ():
+        file.write_text('{"depends_on": {"format": 2}, "value": [1]}')
     (after := ScriptedServer(text, path)).answer(with_result(ASKING, "milk"))
     assert after.source.startswith(text.decode(before.request.tokens)) != damaged
+
+
+def test_a_removed_tenants_spellings_are_not_saved_again(tmp_path) -> None:
+    known, other = Recall(stem := conversations_stem(tmp_path, "model")), Recall()
+
+    def keep(device: Recall, tenant: int, text: str) -> None:
+        answer = Message(role="assistant", content="a", spelling=(text,))
+        device.keep_spelling(chat("s", text, tenant=tenant), answer)
+
+    keep(known, 7, "removed")
+    keep(known, 0, "first")
+    known.save()
+    sweep(tmp_path, lambda _model: True, lambda tenant: tenant != 7)
+    keep(other, 7, "heard")
+    known.add(other.take_news())
+    keep(known, 0, "second")
+    known.save()
+    assert sorted(Recall(stem).entries().spellings.values()) == [("first",), ("second",)]
 
 
 def test_the_least_recently_used_spelling_is_forgotten(monkeypatch) -> None:
