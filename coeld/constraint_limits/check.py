@@ -1,7 +1,6 @@
 """Refuses a request whose schemas, grammar or regular expression are past the limits.
 
-The entry's agent checks them before it forwards a request, which protects a coordinator on 0.5.0.
-The engine checks them again, because an entry on 0.5.0 does not.
+The entry's agent checks them before any engine gets the request.
 """
 
 from coeld.constraint_limits.grammar_size import check_grammar

@@ -2,7 +2,7 @@
 
 llguidance compiles a grammar in one call that cannot be interrupted. It recurses along references,
 and takes quadratic time or more for some shapes. These limits keep such a call to a few seconds,
-and within the 8 MB of stack on which a coordinator on 0.5.0 makes it.
+and to 5 MB of stack.
 """
 
 from typing import Final, NamedTuple

@@ -15,6 +15,7 @@ from coeld.engine.serving.text.tokenizer import Context, ModelText
 from coeld.store.store import Store
 from coeld.wire import requests
 from coeld.wire.ipc.events import Payload
+from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.stats import RequestCounts
 from coeld.wire.requests import GenerationRequest
 
@@ -159,7 +160,7 @@ class CollectedAnswer:
                 self.calls.append((self._name, json.loads(text)))
             case requests.Done():
                 self.done, self.reason = msgspec.to_builtins(payload), payload.finish_reason
-            case requests.TokensSent():
+            case requests.TokensSent() | Failure():
                 pass
             case _:
                 assert isinstance(payload, requests.PromptProgress | requests.DecodeProgress), (
@@ -182,8 +183,7 @@ def generated(
 def scripted(
     text: ModelText, ask: GenerationRequest, output: str | list[int], context: Context = CONTEXT
 ) -> CollectedAnswer:
-    """The answer of a model that wants to write `output` and stop. Raises Forbidden, unless it is
-    overruled after a loop."""
+    """The answer of a model that wants to write `output` and stop. Raises Forbidden."""
     tokens = [
         *(text.tokens(output) if isinstance(output, str) else output),
         text.manifest.eos_tokens[-1],
@@ -193,7 +193,7 @@ def scripted(
     def step(sampler: Any) -> int:
         (at, token), logits = next(wanted), np.zeros(text.manifest.shape.vocab, np.float32)
         logits[token] = 1
-        if (chosen := sampler.choose(logits)) != token and not sampler.has_looped:
+        if (chosen := sampler.choose(logits)) != token:
             raise Forbidden(text.decode(tokens[: at + 1]))
         return chosen
 

@@ -1,31 +1,30 @@
 """Notices when an answer only repeats itself, as small and greedy models do for ever. Pure.
 
 There are two kinds of loops: a passage that returns exactly, and one in which only counters change,
-such as "11. Tartu", "12. Tartu". People also ask for the second kind, so it may run for longer, and
-at least as far as the request's numbers say. All depends on the request and the tokens alone, so a
-continued answer ends at the same token.
+such as "11. Tartu", "12. Tartu". People also ask for the second kind, so it may run as far as the
+request's numbers say. Both may run for as long as the prompt repeats the passage. All depends on
+the request and the tokens alone, so a continued answer ends at the same token.
 """
 
 import json
 import re
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final
+from functools import cache, cached_property
+from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from coeld.engine.core.prompt_repeats import PERIOD_MAX, PromptRepeats
 from coeld.wire.requests import GenerationRequest
 
-PERIOD_MAX: Final = 512
-"""Repetition is noticed in passages of up to this many tokens."""
-REPEATED_TOKENS: Final = 160
+REPEATED_TOKENS: Final = 1000
 """An answer ends after this many tokens that only repeat what is before them."""
 REPEATED_TIMES: Final = 3
-"""The passage must also repeat this often. What people ask for, such as a table of zeros, is rarely
-longer."""
-COUNTED_TOKENS: Final = 900
-"""An answer ends after this many tokens in which only counters change."""
+"""The passage must also repeat this often."""
+MISCOUNT_FACTOR: Final = 1.25
+"""A model that copies a repetition from its prompt miscounts, and may get this factor more."""
 DIGITS_MAX: Final = 15
 """A longer row of digits counts as several numbers."""
 COUNT_MAX: Final = 100_000
@@ -48,12 +47,21 @@ _ENOUGH: Final = np.maximum(REPEATED_TOKENS, REPEATED_TIMES * _PERIODS)
 _NUMBER_SYMBOL: Final = -2
 
 
+class _Loop(NamedTuple):
+    """Both lengths are in tokens."""
+
+    period: int
+    length: int
+
+
 class RepetitionGuard:
     """Follows the tokens of one answer."""
 
-    def __init__(self, spell: Callable[[int], str], count: int = 0) -> None:
+    def __init__(
+        self, spell: Callable[[int], str], count: int = 0, prompt: Sequence[int] = ()
+    ) -> None:
         """`spell` returns a token's text. A passage with a counter may come `count` times."""
-        self._spell, self._counters = spell, _CounterLoops(count)
+        self._spell, self._counters, self._prompt = cache(spell), _CounterLoops(count), prompt
         self._last = np.full(PERIOD_MAX, -1, np.int64)
         """Holds the last tokens, the latest first."""
         self._runs = np.zeros(PERIOD_MAX, np.int64)
@@ -64,10 +72,19 @@ class RepetitionGuard:
         self._runs += 1
         self._runs *= self._last == token
         _push(self._last, token)
-        period = self._counters.add(self._spell(token))
+        loop = self._counters.add(self._spell(token))
         if (exact := np.flatnonzero(self._runs >= _ENOUGH)).size:
-            period = int(exact[-1]) + 1
-        return [int(one) for one in self._last[:period][::-1]]
+            loop = _Loop(int(exact[0]) + 1, int(self._runs[exact[0]]))
+        if loop is None:
+            return []
+        passage: list[int] = self._last[: loop.period][::-1].tolist()
+        times = self._prompt_repeats.times("".join(map(self._spell, passage)))
+        return passage if loop.length >= MISCOUNT_FACTOR * times * loop.period else []
+
+    @cached_property
+    def _prompt_repeats(self) -> PromptRepeats:
+        """Few answers need this."""
+        return PromptRepeats([*map(self._spell, self._prompt)])
 
 
 class _CounterLoops:
@@ -86,8 +103,8 @@ class _CounterLoops:
         self._run_tokens = np.zeros(PERIOD_MAX, np.int64)
         """These two measure, for each period, the loop that the last symbol is in."""
 
-    def add(self, text: str) -> int:
-        """Take a token's text. Return the loop's period in tokens if it is time to end, or 0."""
+    def add(self, text: str) -> _Loop | None:
+        """Take a token's text, and return the loop if it is long enough to be ended."""
         self._pending_tokens += 1
         for piece in PIECE.finditer(text):
             if self._digits and (not piece[1] or len(self._digits) >= DIGITS_MAX):
@@ -98,9 +115,11 @@ class _CounterLoops:
             else:
                 self._take(zlib.crc32(piece[0].encode()), 0)
         if self._pending_tokens:  # within a number
-            return 0
-        loops = np.flatnonzero((self._run_tokens >= COUNTED_TOKENS) & (self._runs >= self._enough))
-        return int(self._tokens[: loops[0] + 1].sum()) if loops.size else 0
+            return None
+        loops = np.flatnonzero((self._run_tokens >= REPEATED_TOKENS) & (self._runs >= self._enough))
+        if not loops.size:
+            return None
+        return _Loop(int(self._tokens[: loops[0] + 1].sum()), int(self._run_tokens[loops[0]]))
 
     def _take(self, symbol: int, value: int) -> None:
         goes_on = self._symbols == symbol

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
-from coeld.engine.core.repetition import REPEATED_TOKENS, RepetitionGuard
+from coeld.engine.core.repetition import RepetitionGuard
 from coeld.engine.model.batch import DRAFT_CANDIDATES, DRAFT_TOKENS_MAX, LogitFloor
 
 SEED_MASK: Final = (1 << 64) - 1
@@ -27,6 +27,8 @@ CANDIDATES: Final = 1024
 """This many of the likeliest tokens are tried first, unless top-k sets a number."""
 BLOCK: Final = 32
 """The largest logit in each block of this many is found first."""
+RECHECK_TOKENS: Final = 160
+"""A loop that is allowed to go on is judged again after this many tokens."""
 TINY: Final = 5e-324
 """This is the smallest share: rounding must not lead to a token without weight."""
 SUMMED_TOGETHER: Final = 256
@@ -188,10 +190,6 @@ class GrammarMask(Protocol):
         tokens."""
         ...
 
-    def leave_loop(self, passage: list[int]) -> bool:
-        """Lead the answer out of a repetition of these tokens. Returns False if that cannot be."""
-        ...
-
 
 class TokenBudget(Protocol):
     """Dictates some tokens of an answer, such as those that close its reasoning."""
@@ -253,8 +251,6 @@ class Sampler:
         """Nothing may follow."""
         self.repeats = False
         """The answer only repeats itself, and must be cut off."""
-        self.has_looped = False
-        """The guard has found a loop, which the rules may have closed."""
         self.likely: tuple[Likely, ...] = ()
         """Holds the last token, then the likeliest in its place, by the model's own logits."""
 
@@ -351,7 +347,7 @@ class Sampler:
 
     def _loops(self, token: int) -> bool:
         """Return whether the answer repeats itself with no end in sight. While the rules bound
-        that, they are asked every REPEATED_TOKENS. It takes two refusals in a row, so that a model
+        that, they are asked every RECHECK_TOKENS. It takes two refusals in a row, so that a model
         that has just reached a required length has time to go on."""
         self._unchecked_tokens -= 1
         passage = self._guard.add(token) if self._guard else None
@@ -359,11 +355,8 @@ class Sampler:
             return False
         bounded = self.rules is not None and self.rules.bounds(passage)
         loops = not (bounded or self._was_bounded)
-        self._unchecked_tokens, self._was_bounded = REPEATED_TOKENS, bounded
-        if loops and self.budget and self.budget.exhaust():
-            return False
-        self.has_looped |= loops
-        return loops and not (self.rules is not None and self.rules.leave_loop(passage))
+        self._unchecked_tokens, self._was_bounded = RECHECK_TOKENS, bounded
+        return loops and not (self.budget and self.budget.exhaust())
 
     def _adjusted(self, logits: NDArray[np.float32]) -> NDArray[np.float32]:
         if self.rules is None and not self.sampling.adjusts:

@@ -126,6 +126,21 @@ class EncodeClip(WorkerMessage, frozen=True):
 ImageRequest = MeasureImage | DecodeImage | EncodeClip
 
 
+# Checks of finished values against their JSON schemas
+
+
+class SchemaSetup(WorkerMessage, frozen=True):
+    cpu_s_max: float
+
+
+class CheckValue(WorkerMessage, frozen=True):
+    """Both are JSON texts. The result says what is wrong with the value, and is empty if nothing
+    is."""
+
+    schema: str
+    value: str
+
+
 # Checks and measurements of the kernels
 
 

@@ -1,5 +1,6 @@
 """Turns a GenerationRequest into a scheduler request, and its tokens into events for the agent."""
 
+import json
 import secrets
 import string
 import threading
@@ -13,7 +14,6 @@ from typing import Final, NamedTuple, Protocol
 from msgspec import convert
 from msgspec.structs import replace
 
-from coeld.constraint_limits.check import check_limits
 from coeld.engine.core.repetition import RepetitionGuard, requested_count
 from coeld.engine.core.request import EchoRequest, FinishReason, Request
 from coeld.engine.core.sampler import Sampler
@@ -23,13 +23,14 @@ from coeld.engine.serving.sampling_defaults import recommended_for, sampling_of
 from coeld.engine.serving.text.call_mask import CallMask
 from coeld.engine.serving.text.calls import Parsed
 from coeld.engine.serving.text.chat_template import offered, unused_fields
+from coeld.engine.serving.text.checks import Check, SchemaChecks, check_now, checks_for, violation
 from coeld.engine.serving.text.dead_ends import without_dead_ends
 from coeld.engine.serving.text.dialects import HARMONY, HERMES, Expected, Thoughts, thoughts_after
 from coeld.engine.serving.text.echo import PromptEcho
 from coeld.engine.serving.text.grammars import ANY_OBJECT, grammar_of
 from coeld.engine.serving.text.line_limits import LineLimits
 from coeld.engine.serving.text.masks import Mask, Masking, in_lark
-from coeld.engine.serving.text.output_parser import OutputParser, OutputPiece
+from coeld.engine.serving.text.output_parser import Ending, OutputParser, OutputPiece
 from coeld.engine.serving.text.prompts import FIM_ENDS, Prompt, prefill_of, prompt_for
 from coeld.engine.serving.text.reasoning_budget import ReasoningBudget, budget_for
 from coeld.engine.serving.text.resuming import open_reasoning
@@ -94,13 +95,13 @@ class Prepared(NamedTuple):
     stream: Stream
     mask: Mask | None
     budget: ReasoningBudget | None
+    checks: SchemaChecks
 
 
 def prepare(
     ask: GenerationRequest, files: Files, text: ModelText, context: Context, host: AnswerHost
 ) -> Prepared:
     """Any thread may call it. Raises BadRequest, ContextTooLong."""
-    check_limits(ask)
     prompt = prompt_for(text, ask, context, files)
     report = _report(text, ask, prompt, context)
     return Prepared(prompt, report, *_output_format(text, ask, prompt.source, prompt.tokens, host))
@@ -115,10 +116,12 @@ def request_for(
     sink: OutputSink,
     host: AnswerHost,
     prepared: Prepared | None = None,
+    check: Check = check_now,
 ) -> Request:
     """Build the request for the scheduler. `files` are the images of `ask`, and `kl_budget` applies
     if it sets none. Raises BadRequest, ContextTooLong."""
-    prompt, report, stream, mask, budget = prepared or prepare(ask, files, text, context, host)
+    prepared = prepared or prepare(ask, files, text, context, host)
+    prompt = prepared.prompt
     if not ask.shift:
         context = context.at_most(ask.context_tokens)
     param = "prompt" if ask.messages is None else "messages"
@@ -130,13 +133,13 @@ def request_for(
     sampler = Sampler(
         sampling_of(_with_all_biases(text, ask), recommended, text.manifest.suppress_tokens),
         prompt.tokens,
-        rules=mask,
+        rules=prepared.mask,
         top_logprobs=ask.logprobs,
-        guard=_guard(text, ask),
-        budget=budget,
+        guard=_guard(text, ask, prompt.tokens),
+        budget=prepared.budget,
     )
     echo = PromptEcho(ask, prompt.tokens, text, sink.send) if ask.echo else None
-    output = OutputProcessor(ask, text, stream, sampler, report, context, echo, sink, host)
+    output = OutputProcessor(ask, text, prepared, sampler, context, echo, sink, host, check)
     make: Callable[..., Request] = Request
     if echo and ask.logprobs is not None:
         make, kl_budget = partial(EchoRequest, score=echo.score), 0.0
@@ -168,10 +171,11 @@ def _with_all_biases(text: ModelText, ask: GenerationRequest) -> GenerationReque
     return replace(ask, logit_bias=bias | ask.logit_bias | banned)
 
 
-def _guard(text: ModelText, ask: GenerationRequest) -> RepetitionGuard | None:
+def _guard(text: ModelText, ask: GenerationRequest, prompt: list[int]) -> RepetitionGuard | None:
     if ask.ignore_eos or not ask.repetition_guard:
         return None
-    return RepetitionGuard(lambda token: text.decode([token]), requested_count(ask, text.decode))
+    count = requested_count(ask, text.decode)
+    return RepetitionGuard(lambda token: text.decode([token]), count, prompt)
 
 
 def _report(
@@ -206,20 +210,23 @@ def _thoughts(text: ModelText, ask: GenerationRequest, prompt: str) -> Thoughts 
 
 def _output_format(
     text: ModelText, ask: GenerationRequest, prompt: str, prompt_tokens: list[int], host: AnswerHost
-) -> tuple[Stream, Mask | None, ReasoningBudget | None]:
-    """Return the stream that parses the answer, and the mask and the budget that constrain it, if
-    any. Raises BadRequest."""
+) -> tuple[Stream, Mask | None, ReasoningBudget | None, SchemaChecks]:
+    """Return the stream that parses the answer, the mask and the budget that constrain it, if any,
+    and what is left to check at its end. Raises BadRequest."""
     try:
         expected = _expected(text, ask, prompt)
         reader = None if ask.messages is None else OutputParser(expected)
-        mask = _mask(text, ask, expected, reader, host) if _needs_grammar(ask, expected) else None
+        mask = _mask(text, expected, reader, host) if _needs_grammar(ask, expected) else None
+        checks = checks_for(ask, expected)
     except RecursionError:
         param = "response_format" if ask.form else "tools"
         raise BadRequest(f"{param}: a schema is nested too deeply. Flatten it.", param) from None
     before = prompt_tokens if reader is None or prefill_of(ask) or expected.in_reasoning else ()
     begun = open_reasoning(text, ask, prompt)
     budget = budget_for(text, ask, expected, reader, begun) if reader else None
-    return text.stream(ask.stop, reader, before, ask.skip_special_tokens), mask, budget
+    one_line = expected.form is not None and expected.form.value == ANY_OBJECT
+    stream = text.stream(ask.stop, reader, before, ask.skip_special_tokens, one_line)
+    return stream, mask, budget, checks
 
 
 def _needs_grammar(ask: GenerationRequest, expected: Expected) -> bool:
@@ -270,11 +277,7 @@ def _enforceable_form(form: OutputFormat) -> OutputFormat:
 
 
 def _mask(
-    text: ModelText,
-    ask: GenerationRequest,
-    expected: Expected,
-    reader: OutputParser | None,
-    host: AnswerHost,
+    text: ModelText, expected: Expected, reader: OutputParser | None, host: AnswerHost
 ) -> Mask:
     """Build the mask that keeps an answer to its form, and calls to the schemas of their tools.
     Raises BadRequest."""
@@ -283,19 +286,18 @@ def _mask(
             with host.pausing():
                 text.masking = Masking(text.tokenizer, text.manifest.shape.vocab, text.eos_tokens)
     param = "response_format" if expected.form else "tools"
+    grammar = grammar_of(expected, text.masking.marks)
+    if reader and expected.tools:
+        return CallMask(text.masking, grammar, param, expected, reader)
+    return Mask(text.masking, grammar, param)
 
-    def compiled(indented: bool) -> Mask:
-        grammar = grammar_of(expected, text.masking.marks, indented)
-        if reader and expected.tools:
-            return CallMask(text.masking, grammar, param, expected, reader)
-        return Mask(text.masking, grammar, param, expected.has_schema)
 
-    mask, inherited = compiled(indented=False), [*ask.relayed.tokens] if ask.relayed else []
-    if inherited and expected.form and expected.form.value == ANY_OBJECT:
-        text.check(inherited, "tokens")
-        if mask.allowed(inherited) < len(inherited):
-            return compiled(indented=True)
-    return mask
+def _is_json(text: str) -> bool:
+    try:
+        json.loads(text)
+    except (ValueError, RecursionError):
+        return False
+    return True
 
 
 class OutputProcessor:
@@ -305,23 +307,26 @@ class OutputProcessor:
         self,
         ask: GenerationRequest,
         text: ModelText,
-        stream: Stream,
+        prepared: Prepared,
         sampler: Sampler,
-        report: PromptReport,
         context: Context,
         echo: PromptEcho | None,
         sink: OutputSink,
         host: AnswerHost,
+        check: Check,
     ) -> None:
         self._text = text
-        self._stream = stream
+        self._stream, self._report = prepared.stream, prepared.report
+        self._checks, self._check = prepared.checks, check
         self._sampler = sampler
-        self._report = report
         self._context = context
         self._echo = echo
         self._send = sink.send
         self._host = host
         self._is_json = ask.form is not None and ask.form.kind == "json_schema"
+        self._json: list[OutputPiece] = []
+        """With a JSON schema, this has the whole output, also that of earlier coordinators."""
+        self._has_stop_tokens = bool(ask.stop_token_ids)
         self._requantized_max = 0
         self._generated_tokens = 0
         self._inherited_tokens = len(ask.relayed.tokens) if ask.relayed else 0
@@ -345,6 +350,8 @@ class OutputProcessor:
         pieces, stopped = self._stream.push(token)
         pieces = self._within_lines(pieces, is_new)
         stopped |= bool(self._lines and self._lines.is_reached)
+        if self._is_json:
+            self._json += pieces
         if not is_new:
             return stopped
         if self._sampler.likely:
@@ -396,8 +403,6 @@ class OutputProcessor:
                 self._send(events.Reasoning(text))
 
     def _send_calls(self, calls: Sequence[Parsed]) -> None:
-        if self._sampler.has_looped:  # a client would run every copy of a call
-            calls = [*dict.fromkeys(calls)]
         for index, (name, arguments) in enumerate(calls):
             call_id = "".join(secrets.choice(LETTERS) for _ in range(ID_LETTERS))
             self._send(events.CallBegun(index, call_id, name))
@@ -410,22 +415,49 @@ class OutputProcessor:
                 self._echo.add(likely)
             self._echo.flush()
         ending = self._stream.finish(cut=reason == "length")
-        stop = self._stream.stopped_by
-        self._unsent += self._within_lines(ending.pieces, False)
+        pieces = self._within_lines(ending.pieces, False)
+        self._unsent += pieces
+        text = "".join(piece.text for piece in (*self._json, *pieces) if piece.kind == "text")
+        done = self._account(request, self._final_reason(reason, ending, text), ending)
+        end = partial(self._end, done, ending.calls)
+        if done.finish_reason != "length" and (
+            values := self._checks.of_answer(text, ending.calls)
+        ):
+            self._check(values, end)
+        else:
+            end("")
+
+    def _final_reason(self, reason: FinishReason, ending: Ending, text: str) -> events.FinishReason:
+        if ending.calls:
+            return "tool_calls"
+        if ending.incomplete_call or (self._lines and self._lines.is_reached):
+            return "length"
+        if self._stream.stopped_by is not None:
+            return "length" if self._is_json else "stop"
+        return (
+            "length" if self._is_json and self._has_stop_tokens and not _is_json(text) else reason
+        )
+
+    def _end(self, done: events.Done, calls: Sequence[Parsed], fault: str) -> None:
+        """The last text has waited for the check, since a successor would send it again."""
+        if fault and not calls:
+            self._send(Failure.of(violation(fault)))
+            return
+        if fault:
+            done, calls = replace(done, finish_reason="length", incomplete_call=True), ()
         self._send_text()
-        self._send_calls(ending.calls)
-        if self._lines and self._lines.is_reached:
-            reason = "length"
-        elif stop is not None:
-            reason = "length" if self._is_json else "stop"
-        elif ending.incomplete_call:
-            reason = "length"
+        self._send_calls(calls)
+        self._send(done)
+
+    def _account(
+        self, request: Request, reason: events.FinishReason, ending: Ending
+    ) -> events.Done:
         shape = self._text.manifest.shape
         report = self._report
         generated = request.tokens[len(request.prompt) :]
-        done = events.Done(
-            finish_reason="tool_calls" if ending.calls else reason,
-            stop_sequence=stop if reason == "stop" else None,
+        return events.Done(
+            finish_reason=reason,
+            stop_sequence=self._stream.stopped_by if reason == "stop" else None,
             incomplete_call=ending.incomplete_call,
             dropped_messages=report.dropped_messages,
             dropped_files=report.dropped_files,
@@ -433,7 +465,7 @@ class OutputProcessor:
             omitted_attachments=report.omitted_attachments,
             ignored_fields=report.ignored_fields,
             context=(*report.context, *generated) if report.context else (),
-            repeats=self._sampler.has_looped,
+            repeats=self._sampler.repeats,
             context_limit=self._context.reached(len(request.prompt) + request.generated),
             prompt_tokens=len(request.prompt),
             cached_tokens=min(request.stats.reused or 0, len(request.prompt)),
@@ -456,7 +488,6 @@ class OutputProcessor:
                 "bits": REQUANTIZED_BITS,
             },
         )
-        self._send(done)
 
     def failed(self, _request: Request, error: CoeldError) -> None:
         self._send(Failure.of(error))

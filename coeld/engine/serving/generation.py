@@ -6,7 +6,7 @@ of an earlier coordinator. coeld.engine.serving.steps decides where each runs.
 
 import zlib
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -18,8 +18,9 @@ from coeld.engine.serving.conversations.turns import TurnTracker
 from coeld.engine.serving.grammar_memory import GRAMMARS
 from coeld.engine.serving.open_model import OpenModel
 from coeld.engine.serving.pruning.pruner import Pruner
-from coeld.engine.serving.steps import DECODING, PREPARING, SMALL_REQUEST_BYTES, Steps
+from coeld.engine.serving.steps import CHECKING, DECODING, PREPARING, SMALL_REQUEST_BYTES, Steps
 from coeld.engine.serving.text.background import stop_if_cancelled
+from coeld.engine.serving.text.checks import Unchecked, first_fault
 from coeld.engine.serving.text.tokenizer import Context
 from coeld.engine.serving.vision.images import Files
 from coeld.errors import NoModel, Unavailable
@@ -94,9 +95,10 @@ class Generation:
         self._steps.run_on(PREPARING if is_long else None, replay, partial(self._submit, request))
 
     def _build(self, prepared: Prepared, ask: GenerationRequest, sink: OutputSink) -> Request:
-        text, budget = self._model.text, self._kl_budget
+        text, budget, host = self._model.text, self._kl_budget, self._host
+        check = partial(_check, self._steps)
         return request_for(
-            ask, self._files, text, self._context, budget, sink, self._host, prepared
+            ask, self._files, text, self._context, budget, sink, host, prepared, check
         )
 
     def _submit(self, request: Request, ended: FinishReason | None) -> None:
@@ -123,6 +125,10 @@ def size_of(ask: GenerationRequest) -> int:
         return len(msgspec.json.encode((texts, ask.template, ask.tools, ask.form)))
     except (ValueError, RecursionError):  # preparing it says what is wrong
         return 0
+
+
+def _check(steps: Steps, values: Sequence[Unchecked], then: Callable[[str], None]) -> None:
+    steps.run_on(CHECKING, partial(first_fault, values), then)
 
 
 def _replay(request: Request, tokens: Sequence[int], vocab: int) -> FinishReason | None:

@@ -23,13 +23,16 @@ PREPARING: Final = TaskThread("prepare")
 DECODING: Final = TaskThread("images")
 """This only waits for the worker that decodes images. That worker may be busy encoding for many
 seconds, which must not hold up PREPARING."""
+CHECKING: Final = TaskThread("checks")
+"""This only waits for the worker that checks finished values, so no answer's end waits for another
+request's grammar."""
 SMALL_REQUEST_BYTES: Final = 64 << 10
 """Tokenizing an input of up to this size is a short step."""
 
 
 def review_tasks() -> None:
     """Call this when a request has ended."""
-    for thread in PREPARING, DECODING:
+    for thread in PREPARING, DECODING, CHECKING:
         thread.review()
 
 

@@ -16,10 +16,12 @@ from msgspec.msgpack import Decoder
 
 from coeld.engine.model.ort.messages import GpuRequest, GpuSetup
 from coeld.engine.model.worker_messages import (
+    CheckValue,
     ImageRequest,
     ImageSetup,
     KernelRequest,
     KernelSetup,
+    SchemaSetup,
     TextRequest,
     TextSetup,
     framed,
@@ -30,7 +32,7 @@ from coeld.host.heap import keep_freed_buffers, use_one_heap
 from coeld.wire.ipc.failure import Failure
 
 ERROR_CHARS_MAX: Final = 400
-Setup = GpuSetup | ImageSetup | KernelSetup | TextSetup
+Setup = GpuSetup | ImageSetup | KernelSetup | SchemaSetup | TextSetup
 
 
 def _job(setup: Setup) -> tuple[Callable[[Any], object], Decoder[Any]]:
@@ -48,6 +50,10 @@ def _job(setup: Setup) -> tuple[Callable[[Any], object], Decoder[Any]]:
             from coeld.engine.worker.kernels import KernelWorker
 
             return KernelWorker(setup).handle, Decoder(KernelRequest)
+        case SchemaSetup():
+            from coeld.engine.worker.schema_check import SchemaWorker
+
+            return SchemaWorker(setup).handle, Decoder(CheckValue)
         case TextSetup():
             from coeld.engine.worker.texts import TextWorker
 

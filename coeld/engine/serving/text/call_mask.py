@@ -35,7 +35,7 @@ class CallMask(Mask):
     def __init__(
         self, masking: Masking, grammar: str, param: str, expected: Expected, parser: OutputParser
     ) -> None:
-        super().__init__(masking, grammar, param, expected.has_schema)
+        super().__init__(masking, grammar, param)
         self._dialect, self._required, self._parser = expected.dialect, expected.required, parser
         self._slips = Slips(expected)
         self._spellings = {token: mark.encode() for mark, token in masking.marks.items()}
@@ -49,13 +49,13 @@ class CallMask(Mask):
 
     def forbid(self, logits: NDArray[np.float32], raw: NDArray[np.float32]) -> None:
         token = int(raw.argmax())
-        if (text := self._parser.calls_text) and not self._closing:
+        if text := self._parser.calls_text:
             with self._mending():
                 mended = self._slips.after_token(text)
                 if mended != text and not self._replace(mended):
                     raise UnclearCall
         super().forbid(logits, raw)
-        may_mend = not (self._loops or self._parser.abandoned)  # it could reopen a closed loop
+        may_mend = not self._parser.abandoned
         forbidden = may_mend and logits[token] == -np.inf and not self.allowed([token])
         if forbidden and raw[token] - np.median(raw) >= LEAD_MIN:
             with self._mending():
@@ -75,10 +75,6 @@ class CallMask(Mask):
 
     def bounds(self, passage: list[int]) -> bool:
         return self._excepted.isdisjoint(passage) and super().bounds(passage)
-
-    def leave_loop(self, passage: list[int]) -> bool:
-        """A call that loops is withheld, unless it is required."""
-        return (self._required or not self._parser.calls_text) and super().leave_loop(passage)
 
     @contextmanager
     def _mending(self) -> Iterator[None]:

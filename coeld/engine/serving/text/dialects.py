@@ -138,11 +138,6 @@ class Expected(NamedTuple):
     """These markers have tokens of their own."""
 
     @property
-    def has_schema(self) -> bool:
-        """Return whether the answer is of no use unless it fits a JSON schema."""
-        return self.required or (self.form is not None and self.form.kind == "json_schema")
-
-    @property
     def opener_in_reasoning(self) -> str:
         """The opener of a call that ends reasoning; empty if none does."""
         return self.dialect.openers[0] if self.tools and self.dialect.ends_reasoning else ""

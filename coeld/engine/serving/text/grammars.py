@@ -37,26 +37,20 @@ CALL_ID: Final = "[a-zA-Z0-9]{9}"
 SPACED: Final = JSON_OPTIONS | {"item_separator": ", ", "key_separator": ": "}
 """Most models were trained to write JSON like this; gpt-oss omits the spaces."""
 ANY_OBJECT: Final = {"type": "object"}
-PADDED: Final = JSON_OPTIONS | {
-    "whitespace_pattern": r"[ \t]{1,24}",
+INDENTED: Final = JSON_OPTIONS | {
+    "whitespace_pattern": r"[ \t\n]{1,24}",
     "item_separator": ",",
     "key_separator": ":",
 }
-"""This is for any object. A model that wants a line break after `{` takes a space instead, and
-without one it would write `{}`."""
-INDENTED: Final = PADDED | {"whitespace_pattern": r"[ \t\n]{1,24}"}
-"""A coordinator on 0.5.0 may have begun an object like this."""
+"""This is for any object; coeld.engine.serving.text.one_line says why."""
 
 
-def grammar_of(expected: Expected, marks: Mapping[str, int], indented: bool = False) -> str:
-    """`marks` has the token ids of the markers that text in a grammar does not match. `indented`
-    allows line breaks in JSON without a schema."""
+def grammar_of(expected: Expected, marks: Mapping[str, int]) -> str:
+    """`marks` has the token ids of the markers that text in a grammar does not match."""
     grammars = [{"name": "answer", "lark_grammar": _Rules(expected, marks).source()}]
     if form := expected.form:
         options = JSON_OPTIONS if expected.dialect is HARMONY else SPACED
-        if form.value == ANY_OBJECT:
-            options = INDENTED if indented else PADDED
-        grammars.append(_form(form, options))
+        grammars.append(_form(form, INDENTED if form.value == ANY_OBJECT else options))
     return json.dumps({"grammars": grammars})
 
 

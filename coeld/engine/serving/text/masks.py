@@ -16,7 +16,6 @@ from tokenizers import Tokenizer
 from coeld.constraint_limits.grammar_size import IS_LARK
 from coeld.constraint_limits.graphs import post_order
 from coeld.engine.serving.text.background import stop_if_cancelled
-from coeld.engine.serving.text.closing import Closer
 from coeld.engine.serving.text.dead_ends import dead_end
 from coeld.engine.serving.text.dialects import MARKS
 from coeld.engine.serving.text.validation import cause_of
@@ -40,8 +39,6 @@ SLICED_VOCAB_MAX: Final = 200_000
 other text. For Gemma 4's vocabulary they take 90 MB."""
 LOOKAHEAD_TOKENS: Final = 8192
 """A repetition that a grammar allows for so long counts as unbounded."""
-LOOPS_MAX: Final = 4
-"""An answer is led out of this many loops, and cut off in the next."""
 DEAD_ENDS: Final = {
     "NoExtension": "no token can follow what was written",
     "; ff_tokens)": "it demands text that never ends",
@@ -117,21 +114,16 @@ class Masking:
         }
         """A grammar must name these markers by id. llguidance treats every added <…> token as
         special, including Qwen's, which the tokenizer does not."""
-        self.closer = Closer(self.table, self.marks)
 
 
 class Mask:
     """Follows one answer through its grammar, on the decoder's thread."""
 
-    def __init__(self, masking: Masking, grammar: str, param: str, closes: bool = False) -> None:
-        """`param` is the field that the grammar is from. A mask that `closes` leads its answer out
-        of loops. Raises BadRequest."""
+    def __init__(self, masking: Masking, grammar: str, param: str) -> None:
+        """`param` is the field that the grammar is from. Raises BadRequest."""
         from llguidance import LLMatcher, LLParserLimits
 
-        self._masking, self._param, self._closes = masking, param, closes
-        self._loops = 0
-        self._closing: list[int] = []
-        """These tokens come next, whatever the model wants."""
+        self._masking, self._param = masking, param
         stop_if_cancelled()
         limits, before_bytes = LLParserLimits(**LIMITS), allocated_bytes()
         self._matcher = LLMatcher(masking.table, grammar, log_level=0, limits=limits)
@@ -142,11 +134,6 @@ class Mask:
 
     def forbid(self, logits: NDArray[np.float32], raw: NDArray[np.float32]) -> None:
         """Raises BadRequest when the grammar has no way on, or is too complex."""
-        if self._loops > 1 and not self._closing:
-            self._closing = self._masking.closer.step(self._matcher)
-        if self._closing:
-            force(logits, self._closing[0])
-            return
         self._matcher.unsafe_compute_mask_ptr(self._bits.ctypes.data, self._bits.nbytes)
         self._check()
         logits += BIASES.take(self._bits.view(np.uint8), axis=0).reshape(-1)[: len(logits)]
@@ -154,13 +141,12 @@ class Mask:
     def add(self, token: int) -> bool:
         """Consume a token, and return whether the answer is complete. Raises BadRequest, as
         `forbid` does."""
-        self._closing = self._closing[1:]
         self._matcher.consume_token(token)
         self._check()
         return bool(self._matcher.is_stopped())
 
     def forced(self) -> list[int]:
-        return [*self._closing] or self._matcher.compute_ff_tokens()
+        return self._matcher.compute_ff_tokens()
 
     def allowed(self, tokens: list[int]) -> int:
         return self._matcher.validate_tokens(tokens)
@@ -178,15 +164,6 @@ class Mask:
             now.consume_token(token)
             later.consume_token(token)
         return False
-
-    def leave_loop(self, passage: list[int]) -> bool:
-        """Close the value in which `passage` repeats, and return whether that is possible. The
-        model writes the remaining values. After a second loop, each is closed as soon as it can
-        be."""
-        if self._closes and not self._closing and self._loops < LOOPS_MAX:
-            self._loops += 1
-            self._closing = self._masking.closer.way_out(self._matcher, passage)
-        return bool(self._closing)
 
     def _check(self) -> None:
         if not self._matcher.is_error():

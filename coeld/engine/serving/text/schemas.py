@@ -8,7 +8,7 @@ from urllib.parse import unquote
 from msgspec.structs import replace
 
 from coeld.constraint_limits.subschemas import COMBINATORS as COMBINATORS
-from coeld.constraint_limits.subschemas import DEFINITIONS, MEMBERS
+from coeld.constraint_limits.subschemas import DEFINITIONS, MEMBERS, map_at
 from coeld.constraint_limits.subschemas import ENFORCED as ENFORCED
 from coeld.constraint_limits.subschemas import Schema as Schema
 from coeld.engine.serving.text.background import stop_if_cancelled
@@ -19,9 +19,15 @@ from coeld.wire.requests import Tool
 
 MAPS: Final = (*MEMBERS, *DEFINITIONS)
 NESTED: Final = ("items", "prefixItems", "additionalProperties", "anyOf", "oneOf", "allOf")
+IGNORED: Final = frozenset((
+    "not", "if", "contains", "uniqueItems", "propertyNames", "dependencies", "dependentRequired",
+    "dependentSchemas", "unevaluatedItems", "unevaluatedProperties", "$dynamicRef",
+))  # fmt: skip
+"""These keywords constrain a value, but llguidance ignores them."""
 PATH_CHARS_MAX: Final = 300
 SEARCHED_MAX: Final = 500
 """At most this many subschemas are compiled one by one to locate an error."""
+_BY_LOWER_CASE: Final = {keyword.lower(): keyword for keyword in ENFORCED | IGNORED}
 
 
 def mapped(schema: Any, change: Callable[[Schema, str], Schema], path: str = "#") -> Any:
@@ -45,7 +51,10 @@ def enforceable(schema: Any, strict: bool, param: str, subject: str) -> Schema:
     """Return the schema to generate by. Unless `strict`, unsupported patterns and keywords are
     ignored. Raises BadRequest for `param`, naming `subject`, the place in the schema and the
     cause."""
-    found: Schema = _closed(schema) if isinstance(schema, dict) else {"allOf": [schema]}
+    found: Schema = closed(schema) if isinstance(schema, dict) else {"allOf": [schema]}
+    for place, part in subschemas(found):
+        if mistake := _mistake_in(part, place):
+            raise BadRequest(f"{param}: {subject} has a mistake at {mistake}.", param)
     if not strict:
         found = mapped(found, _without_unsupported)
     if cause := problem(found, strict):
@@ -61,7 +70,7 @@ def enforceable(schema: Any, strict: bool, param: str, subject: str) -> Schema:
 def best_effort(schema: Schema) -> Schema:
     """Return a schema for a tool's arguments, in which what cannot be enforced accepts any
     value."""
-    root = mapped(_closed(schema), _without_unsupported)
+    root = mapped(closed(schema), _without_unsupported)
     if problem(root):
         parts = SchemaParts(root)
         root = mapped(root, lambda part, _: {} if parts.problem(part) else part)
@@ -136,6 +145,18 @@ def _problems(root: Schema, strict: bool) -> Iterator[tuple[str, str]]:
             yield path, cause
 
 
+def _mistake_in(schema: Schema, place: str) -> str:
+    """Return the place and the remedy of a mistake that llguidance would ignore or not locate."""
+    for key in schema:
+        if (meant := _BY_LOWER_CASE.get(key.lower())) and meant not in schema:
+            return f"{place}: keywords are case-sensitive. Write {meant!r} instead of {key!r}"
+    for name, part in map_at(schema, "properties").items():
+        if not isinstance(part, dict | bool):
+            remedy = 'a property needs a schema. Write an object, such as {"type": "integer"}'
+            return f"{place}/properties/{name[:PATH_CHARS_MAX]}: {remedy}"
+    return ""
+
+
 def _without_unsupported(schema: Schema, _path: str) -> Schema:
     if "pattern" in schema and problem({"type": "string", "pattern": schema["pattern"]}):
         del schema["pattern"]
@@ -147,7 +168,7 @@ def _without_unsupported(schema: Schema, _path: str) -> Schema:
     return schema
 
 
-def _closed(schema: Schema) -> Schema:
+def closed(schema: Schema) -> Schema:
     """Forbid undeclared properties by default, unless objects are composed of several schemas."""
     composed = any(
         "allOf" in part or ("properties" in part and COMBINATORS & part.keys())
@@ -164,11 +185,16 @@ def _close(schema: Schema, _path: str) -> Schema:
     return schema
 
 
+def arguments_schema(tool: Tool) -> Schema:
+    """Arguments are an object, whatever the tool's schema says."""
+    schema = tool.parameters or {"type": "object", "properties": {}}
+    is_object = resolved(schema, schema).get("type") == "object"
+    return schema if is_object else schema | {"type": "object"}
+
+
 def enforceable_tool(tool: Tool, required: bool) -> Tool:
     """Return the tool with a schema that a grammar can enforce. Raises BadRequest."""
-    schema = tool.parameters or {"type": "object", "properties": {}}
-    if resolved(schema, schema).get("type") != "object":
-        schema = schema | {"type": "object"}
+    schema = arguments_schema(tool)
     if tool.strict or required:
         subject = f"the schema of {tool.name!r}"
         return replace(tool, parameters=enforceable(schema, tool.strict, "tools", subject))

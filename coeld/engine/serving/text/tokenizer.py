@@ -17,6 +17,7 @@ from tokenizers import Tokenizer, pre_tokenizers
 
 from coeld.engine.core.sampler import Likely
 from coeld.engine.serving.text.dialects import ASSISTANT_MARKS, HARMONY, MARKS, MESSAGE, dialect_of
+from coeld.engine.serving.text.one_line import OneLine
 from coeld.engine.serving.text.output_parser import Ending, OutputParser, OutputPiece, overlap
 from coeld.engine.serving.vision.images import Images
 from coeld.errors import BadModelFile, BadRequest, ContextTooLong
@@ -219,6 +220,7 @@ class ModelText:
         reader: OutputParser | None = None,
         before: Sequence[int] = (),
         skip_special_tokens: bool = True,
+        one_line: bool = False,
     ) -> "Stream":
         """`before` is the plain prompt that is to be continued. A special token that `reader`
         knows, or that is part of a stop string, is never skipped."""
@@ -233,7 +235,7 @@ class ModelText:
             data, behind = token_bytes(self.tokenizer, token, behind), self._letter
             return data
 
-        return Stream(bytes_of, stop, reader)
+        return Stream(bytes_of, stop, reader, one_line)
 
     def logprob(self, likely: Sequence[Likely]) -> dict[str, Any]:
         """Return the fields of a Logprob for the first token, with the others as its
@@ -341,14 +343,20 @@ class Stream:
     become U+FFFD."""
 
     def __init__(
-        self, bytes_of: Callable[[int], bytes], stop: Sequence[str], reader: OutputParser | None
+        self,
+        bytes_of: Callable[[int], bytes],
+        stop: Sequence[str],
+        reader: OutputParser | None,
+        one_line: bool,
     ) -> None:
-        """`bytes_of` spells each token in turn. Without a `reader`, all is text."""
+        """`bytes_of` spells each token in turn. Without a `reader`, all is text. With `one_line`,
+        the text is JSON, and loses its line breaks."""
         self._bytes_of, self._reader = bytes_of, reader
         self._utf8 = codecs.getincrementaldecoder("utf-8")("replace")
         self._decoded = ""
         """The text of tokens that end within a character waits for the rest of it."""
         self._stop = [text for text in stop if text]
+        self._line = OneLine() if one_line else None
         self._held = ""
         self.stopped_by: str | None = None
         """Holds the stop string that ended the answer."""
@@ -388,7 +396,7 @@ class Stream:
             if piece.kind != "text":
                 found.append(piece)
                 continue
-            self._held += piece.text
+            self._held += self._line.joined(piece.text) if self._line else piece.text
             ends = {at: stop for stop in self._stop if (at := self._held.find(stop)) >= 0}
             keep = overlap(self._held, self._stop) if self._stop and not ends else 0
             shown = self._held[: min(ends, default=len(self._held) - keep)]

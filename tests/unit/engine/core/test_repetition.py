@@ -1,7 +1,7 @@
 """Which answers count as loops, with the tokenizers of real models."""
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from random import Random
 
 import pytest
@@ -28,14 +28,14 @@ def lines(pattern: str, numbers: Iterable[int]) -> str:
     return "".join(pattern.format(n=n, twice=2 * n) for n in numbers)
 
 
-def ended_at(text, answer: str, count: int = 0) -> int | None:
-    guard = RepetitionGuard(lambda token: text.decode([token]), count)
+def ended_at(text, answer: str, prompt: Sequence[int] = ()) -> int | None:
+    guard = RepetitionGuard(lambda token: text.decode([token]), prompt=prompt)
     return next((at for at, token in enumerate(text.tokens(answer), 1) if guard.add(token)), None)
 
 
 def test_an_answer_that_repeats_itself_is_noticed_and_others_are_not() -> None:
     random = Random(1)
-    for period in (1, 7, 60, 200):
+    for period in (1, 7, 60, 300):
         passage = random.choices(range(5000), k=period)
         repeats, count = RepetitionGuard(chr), 0
         for token in random.choices(range(5000), k=50):
@@ -110,6 +110,43 @@ def test_counters_that_a_schema_bounds_are_finished(family, limit: dict, repeats
     ask = replace(asking("Go."), form=OutputFormat(kind="json_schema", value=schema))
     heard = scripted(family("granite"), ask, json.dumps([*range(250)]))
     assert heard.done["repeats"] == repeats
+
+
+ROW = "bus ticket,2.50\n"
+
+
+@pytest.mark.parametrize(
+    ("given", "written"),
+    [
+        ("0, ", "0, "),
+        ("0 ", "0,"),
+        ("0", "0"),
+        ("- ", "- "),
+        (ROW, ROW),
+        (ROW, '{{"item": "bus ticket", "price": 2.5}}, '),
+        ("yes\n", r"yes\n"),
+        ("row {n}: dry\n", "{n}. dry\n"),
+    ],
+)
+def test_an_answer_may_repeat_for_as_long_as_its_prompt(family, given: str, written: str) -> None:
+    text = family("smollm2")
+    times = 1200 * 20 // len(text.tokens(lines(written, range(20))))
+    prompt = text.tokens(f"Copy this:\n{lines(given, range(times))}Thanks.")
+    copy, loop = (lines(written, range(factor * times)) for factor in (1, 2))
+    assert ended_at(text, copy) is not None
+    assert len(text.tokens(copy)) < ended_at(text, loop, prompt=prompt)
+
+
+def test_a_repetition_in_the_prompt_does_not_prolong_another_loop(family) -> None:
+    text, loop = family("smollm2"), "and so on " * 400
+    assert ended_at(text, loop, prompt=text.tokens(ROW * 500)) == ended_at(text, loop) < 1010
+
+
+def test_json_that_copies_a_long_repetition_is_complete(family) -> None:
+    readings = json.dumps([0] * 400 + [4, 11, 7, 2])
+    form = OutputFormat(kind="json_schema", value={"type": "array", "items": {"type": "integer"}})
+    heard = scripted(family("granite"), replace(asking(f"Copy {readings}"), form=form), readings)
+    assert (heard.text, heard.reason) == (readings, "stop")
 
 
 def test_a_continued_answer_ends_at_the_same_token(family) -> None:

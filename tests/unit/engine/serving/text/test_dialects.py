@@ -186,7 +186,7 @@ def test_the_context_and_the_repetition_guard_cut_like_max_tokens(family) -> Non
     total = done["prompt_tokens"] + done["completion_tokens"]
     assert scripted(text, ASK, output, Context(total, "", "")).calls == [LIGHT]
     cut = scripted(text, ASK, output, Context(total - 1, "", ""))
-    looping = scripted(text, ASK, output.replace("Küche", "a b " * 200))
+    looping = scripted(text, ASK, output.replace("Küche", "a b " * 600))
     for heard in cut, looping:
         assert (heard.text, heard.calls, heard.reason) == ("", [], "length")
         assert heard.done["incomplete_call"]

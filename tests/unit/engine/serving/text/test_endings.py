@@ -26,11 +26,11 @@ def zeros(**bounds: int) -> dict:
 @pytest.mark.parametrize(
     ("schema", "value"),
     [
-        (zeros(minItems=96, maxItems=96), [0] * 96),
-        (zeros(maxItems=300), [0] * 200),
-        *((zeros(minItems=count), [0] * (count + 20)) for count in (96, 105)),
-        ({"type": "array", "items": zeros(maxItems=24), "maxItems": 7}, [[0] * 24] * 7),
-        ({"type": "string", "maxLength": 500}, "a " * 250),
+        (zeros(minItems=350, maxItems=350), [0] * 350),
+        (zeros(maxItems=500), [0] * 400),
+        *((zeros(minItems=count), [0] * (count + 20)) for count in (350, 388)),
+        ({"type": "array", "items": zeros(maxItems=24), "maxItems": 16}, [[0] * 24] * 16),
+        ({"type": "string", "maxLength": 2200}, "a " * 1100),
     ],
 )
 def test_a_repetition_that_a_schema_bounds_is_finished(family, schema: dict, value) -> None:
@@ -39,28 +39,38 @@ def test_a_repetition_that_a_schema_bounds_is_finished(family, schema: dict, val
 
 
 def test_a_call_with_bounded_arguments_is_delivered(family) -> None:
-    tool = Tool(name="f", parameters={"properties": {"slots": zeros(maxItems=96)}})
-    call = json.dumps({"name": "f", "arguments": {"slots": [0] * 96}})
+    tool = Tool(name="f", parameters={"properties": {"slots": zeros(maxItems=350)}})
+    call = json.dumps({"name": "f", "arguments": {"slots": [0] * 350}})
     heard = scripted(family("granite"), replace(ASK, tools=(tool,)), f"<tool_call>{call}")
-    assert heard.calls == [("f", {"slots": [0] * 96})]
+    assert heard.calls == [("f", {"slots": [0] * 350})]
 
 
 @pytest.mark.parametrize(
     ("ask", "value"),
     [
-        (ASK, [0] * 96),
-        (formed(zeros()), [0] * 96),
-        (formed(zeros(minItems=96)), [0] * 200),
-        (formed({"type": "array", "items": zeros(maxItems=4)}), [[0] * 4] * 30),
+        (ASK, [0] * 350),
+        (formed(zeros()), [0] * 350),
+        (formed(zeros(minItems=350)), [0] * 460),
+        (formed({"type": "array", "items": zeros(maxItems=4)}), [[0] * 4] * 100),
     ],
 )
 def test_an_unbounded_repetition_is_ended_unless_the_guard_is_off(
     family, ask: GenerationRequest, value
 ) -> None:
     heard = scripted(family("granite"), ask, json.dumps(value))
-    assert (heard.reason, heard.done["repeats"]) == ("stop" if ask.form else "length", True)
+    assert (heard.reason, heard.done["repeats"]) == ("length", True)
     heard = scripted(family("granite"), replace(ask, repetition_guard=False), json.dumps(value))
     assert (json.loads(heard.text), heard.reason) == (value, "stop")
+
+
+def test_json_that_a_stop_token_interrupts_counts_as_cut_off(family) -> None:
+    text = family("smollm2")
+    tokens = [one for piece in ("[", "1", "]") for one in text.tokens(piece)]
+    for stop, reason in (tokens[-1], "length"), (*text.tokens("x"), "stop"):
+        assert (
+            scripted(text, replace(formed(zeros()), stop_token_ids=(stop,)), tokens).reason
+            == reason
+        )
 
 
 def test_a_request_adds_end_tokens_or_ignores_the_models(family) -> None:

@@ -121,10 +121,10 @@ def test_a_character_is_finished_first(family, form, budget: int) -> None:
 
 
 def test_reasoning_that_loops_is_closed_early_instead_of_cut_off(family) -> None:
-    ask = replace(ASK, reasoning_budget_tokens=1000, reasoning_budget_message="", max_tokens=1200)
+    ask = replace(ASK, reasoning_budget_tokens=2000, reasoning_budget_message="", max_tokens=2200)
     heard, _ = brooding(family("qwen3.5"), ask, "", "Bern.")
     assert (heard.text, heard.reason, heard.done["repeats"]) == ("Bern.", "stop", False)
-    assert heard.done["completion_tokens"] < 200
+    assert heard.done["completion_tokens"] < 1040
 
 
 @pytest.mark.parametrize("written", [0, 8, len(DEFAULT_MESSAGE)])
