@@ -4,11 +4,13 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
+from coeld.errors import ConfigError
 from coeld.settings.kinds import Megabytes, Text
 from coeld.settings.toml_text import IsSet
 from coeld.sizing.kv_bits import KvBits
 
 CONTEXT_TOKENS_MAX: Final = 1_048_576
+IMAGE_PIXELS_MIN: Final = 10_000
 
 Backend = Literal["native", "onnxruntime"]
 
@@ -44,9 +46,10 @@ class EngineSettings(Struct, frozen=True):
     """Megabytes (10^6 bytes) in the state directory for the KV cache of prompts, so that it
     survives a restart. As many are written per day on average at most, and up to twice that on
     one day. 0 = none."""
-    image_pixels_max: Annotated[int, Meta(ge=10_000, le=1 << 22)] = 400_000
-    """Images in requests to this device are scaled down to about so many pixels. More shows smaller
-    text in screenshots, and takes longer to encode and to read."""
+    image_pixels_max: Annotated[int, Meta(ge=0, le=1 << 22)] = 0
+    """Images in requests to this device are scaled to about this many pixels, at least 10000. Fewer
+    are faster, and hide small text. 0 = 400000 for images up to that size; larger ones get the
+    model's own resolution, up to full HD and as far as the members have memory."""
     speculation: Literal["auto", "ngram", "off"] = "auto"
     """Verify several drafted tokens in one pass, while that is faster. The text is the same.
     "ngram" drafts where an answer repeats its prompt or itself; "auto" also with the model's draft
@@ -74,6 +77,13 @@ class EngineSettings(Struct, frozen=True):
     """Seconds that an answer waits, before it fails, for experts whose only owner was lost while
     loading them makes no progress. Also the wait for a new version of the model before an answer
     begins."""
+
+    def __post_init__(self) -> None:
+        if 0 < self.image_pixels_max < IMAGE_PIXELS_MIN:
+            raise ConfigError(
+                f"engine.image_pixels_max = {self.image_pixels_max}: must be 0, or at least "
+                f"{IMAGE_PIXELS_MIN}. It counts all pixels of an image, not those of one side."
+            )
 
 
 class ModelSettings(Struct, frozen=True):

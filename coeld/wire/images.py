@@ -50,4 +50,6 @@ def without(ask: GenerationRequest, marks: Collection[str]) -> GenerationRequest
     if not marks:
         return ask
     images = {mark: data for mark, data in ask.images.items() if mark not in marks}
-    return replace(ask, messages=with_notes(ask.messages or (), marks), images=images)
+    low_detail = tuple(mark for mark in ask.low_detail if mark in images)
+    messages = with_notes(ask.messages or (), marks)
+    return replace(ask, messages=messages, images=images, low_detail=low_detail)

@@ -111,6 +111,10 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     messages: tuple[Message, ...] | None = None
     images: dict[str, bytes] = {}
     """This maps the marks in the messages to files: see coeld.wire.images."""
+    low_detail: tuple[str, ...] = ()
+    """The images with these marks count as small, whatever their size."""
+    large_image_pixels_max: int = 0
+    """Unless this is 0, it limits the images that are not small; see coeld.store.image_sizes."""
     prompt: str | tuple[int | str, ...] | None = None
     """This is a text, or tokens that may have texts between them."""
     suffix: str = ""

@@ -236,9 +236,11 @@ def for_model(
 def _with_visible_images(
     ask: GenerationRequest, model: Installed, models: Models
 ) -> GenerationRequest:
-    """Raises BadRequest if the model cannot see a new image."""
-    if model.can_see or not ask.images:
+    """Fix the size of the images. Raises BadRequest if the model cannot see a new one."""
+    if not ask.images:
         return ask
+    if model.can_see:
+        return replace(ask, large_image_pixels_max=models.image_limits.of(model).pixels_max)
     if not new_marks(ask.messages, ask.images):
         return without(ask, ask.images)
     able = ", ".join(sorted(one.name for one in models.listing() if one.can_see))

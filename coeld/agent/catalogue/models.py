@@ -14,6 +14,7 @@ from typing import Final
 from msgspec import structs
 
 from coeld.agent.catalogue.absent import absent_members
+from coeld.agent.catalogue.image_limits import ImageLimits
 from coeld.agent.catalogue.target_choice import TargetChoice
 from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.engine_link.model_client import ModelClient
@@ -79,6 +80,7 @@ class Models:
         engine.embeddings.idle_s = config.model.idle_s or math.inf
         self.library = Library(engine.store, replica, config.model.name, emit)
         self.replication = Replication(self.library, node, transfers, engine.slots)
+        self.image_limits = ImageLimits(node, config.engine)
         self._memory_bytes = read_memory().total_bytes
         self._holders: dict[str, tuple[Installed, DeviceRecord]] = {}
         """This maps each name to a device that has it, or to the last one that had it."""

@@ -38,6 +38,7 @@ from coeld.settings.engine import EngineSettings
 from coeld.sizing.context import SHARED_TOKENS_MAX
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.kv_bits import chosen_kv_bits
+from coeld.store.image_sizes import SMALL_PIXELS
 from coeld.swarm.events import Used
 from coeld.swarm.health.attempts import (
     JUDGED_ERRORS,
@@ -174,7 +175,7 @@ class Forwarder:
             context_tokens = min(tokens, model.context_max)
         return Relayed(
             context_tokens=context_tokens,
-            image_pixels_max=self._settings.image_pixels_max,
+            image_pixels_max=self._settings.image_pixels_max or SMALL_PIXELS,
             private_tag=secrets.randbits(PRIVATE_TAG_BITS),
             utc_offset_s=time.localtime().tm_gmtoff,
             trace_id=trace_id,

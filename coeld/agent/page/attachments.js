@@ -4,7 +4,7 @@
 import { byId, el } from "./dom.js";
 import { remember, remembered } from "./stores.js";
 
-const PIXELS_MAX = 1_500_000;
+const PIXELS_MAX = 1920 * 1080;
 const JPEG_QUALITY = 0.85;
 const TEXT_BYTES_MAX = 500_000;
 /** Each is { url } for an image, or { name, text }. */

@@ -26,6 +26,7 @@ from coeld.store.capabilities import (
 )
 from coeld.store.damage import installed, missing_files
 from coeld.store.encoders import EncoderManifest, Encoders
+from coeld.store.image_sizes import large_image_costs
 from coeld.store.manifest import Manifest
 from coeld.store.staging import running_imports
 from coeld.store.store import Store
@@ -281,6 +282,7 @@ def _chat_model(manifest: Manifest, store: Store) -> Installed:
         can_think=can_think(template) and not (entry and entry.never_reasons),
         can_switch_thinking=can_switch_thinking(template),
         can_see=manifest.vision is not None,
+        large_images=large_image_costs(manifest.vision) if manifest.vision else (),
         can_insert=can_insert(tokenizer),
         parameters=parameter_count(manifest),
         quantization=quantization(manifest),

@@ -59,7 +59,7 @@ class Generation:
         if ask.images and ask.relayed and ask.relayed.is_remote and images.vision is None:
             raise NoModel("it lacks the model's vision encoder")
         thread = DECODING if ask.images else None
-        self._steps.run_on(thread, partial(images.read, ask), self._queue)
+        self._steps.run_on(thread, partial(images.read, ask, self._context.tokens), self._queue)
 
     def _queue(self, read: tuple[GenerationRequest, Files]) -> None:
         """An interrupted answer goes first, because its client is already reading it."""

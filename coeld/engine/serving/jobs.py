@@ -147,9 +147,8 @@ class JobRunner:
                     output = tokenize_prompt(text, turns.recalled(read[0]), read[1], as_text)
                     _send_all(steps, size_of(ask), output)
 
-                steps.run_on(
-                    DECODING if ask.images else None, partial(text.images.read, ask), render
-                )
+                read = partial(text.images.read, ask, model.context.tokens)
+                steps.run_on(DECODING if ask.images else None, read, render)
             case SpellTokens(tokens=tokens):
                 _send_all(steps, TOKEN_BYTES * len(tokens), spell(text, tokens))
             case DetokenizeText(tokens=tokens):

@@ -103,6 +103,7 @@ class OpenModel:
         self.offloader = Offloader(manifest, store, self.experts, lambda: self.kv.bytes)
         self.demand = self.offloader.demand
         self.offloader.measure = self.text.images.encoder.make_room = self.measure_memory
+        self.text.images.encoder.cached_bytes = lambda: self.kv.bytes - self.kv.pinned_bytes()
         self.fetcher = Fetcher(self.kv, self.peers, limits)
         activity = activity or Activity(clock)
         parts = self.runner, self.experts, self.kv, self.peers, self.offloader, self.fetcher

@@ -44,6 +44,7 @@ def test_the_example_sets_no_key_and_each_comment_can_become_its_line() -> None:
         ("[engine]\nthreads = true", "engine.threads = True: must be a whole number"),
         ("[engine]\nthreads = 1.5", "must be a whole number"),
         ("[engine]\nthreads = -1", "must be a whole number between 0 and 1024"),
+        ("[engine]\nimage_pixels_max = 1920", "must be 0, or at least 10000"),
         ("[engine]\npatience_s = nan", "must be a number between 0.0 and 600.0"),
         ("[engine]\npatience_s = true", "must be a number"),
         ("[memory]\nbudget_mb = 99999999999", "memory.budget_mb"),

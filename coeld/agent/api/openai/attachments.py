@@ -6,7 +6,7 @@ import contextlib
 import re
 import secrets
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from coeld.errors import BadRequest
 from coeld.wire.images import IMAGES_MAX, marks_in, new_marks, with_notes
@@ -22,21 +22,32 @@ SEND_DATA: Final = (
 )
 
 
+class Conversation(NamedTuple):
+    """Holds the fields of a `GenerationRequest` that a client's messages determine."""
+
+    messages: tuple[Message, ...]
+    images: dict[str, bytes]
+    low_detail: tuple[str, ...] = ()
+
+
 class Attachments:
     """Collects the attachments of one request. The methods that add one return its mark."""
 
     def __init__(self) -> None:
         self._images: dict[str, bytes] = {}
+        self._low_detail: list[str] = []
         self._refusals: dict[str, str] = {}
         self._prefix = 10**19 + secrets.randbelow(9 * 10**19)
         """All marks begin with this, so that one search finds any of them."""
 
-    def image(self, source: str) -> str:
+    def image(self, source: str, is_low_detail: bool = False) -> str:
         """Add an image from a data URL of any media type, or from bare base64."""
         if not (data := _decoded(source)):
             return self.refused(SEND_DATA)
         mark = self._mark()
         self._images[mark] = data
+        if is_low_detail:
+            self._low_detail.append(mark)
         return mark
 
     def refused(self, why: str) -> str:
@@ -44,7 +55,7 @@ class Attachments:
         self._refusals[mark] = why
         return mark
 
-    def settled(self, messages: Sequence[Message]) -> tuple[tuple[Message, ...], dict[str, bytes]]:
+    def settled(self, messages: Sequence[Message]) -> Conversation:
         """Return the messages, with notes for what cannot be shown, and the images. Raises
         BadRequest."""
         if refused := new_marks(messages, self._refusals):
@@ -55,7 +66,8 @@ class Attachments:
         theirs = (one.content for one in messages if one.role in ("user", "tool"))
         shown = [mark for text in theirs for mark in marks_in(text, self._images)][-IMAGES_MAX:]
         omitted = {*self._refusals, *self._images} - {*shown}
-        return with_notes(messages, omitted), {mark: self._images[mark] for mark in shown}
+        images = {mark: self._images[mark] for mark in shown}
+        return Conversation(with_notes(messages, omitted), images, tuple(self._low_detail))
 
     def _mark(self) -> str:
         if (count := len(self._images) + len(self._refusals)) >= ATTACHMENTS_MAX:

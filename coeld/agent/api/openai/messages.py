@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct
 
-from coeld.agent.api.openai.attachments import Attachments
+from coeld.agent.api.openai.attachments import Attachments, Conversation
 from coeld.agent.api.openai.forms import ToolName
 from coeld.agent.api.openai.tool_results import in_call_order
 from coeld.errors import BadRequest
@@ -23,6 +23,8 @@ Loads = Callable[[str], Any]
 
 class ImageUrl(Struct):
     url: str = ""
+    detail: Any = None
+    """Only "low" has an effect. The other values ask for what is the default."""
 
 
 class ContentPart(Struct):
@@ -34,6 +36,8 @@ class ContentPart(Struct):
     ]  # fmt: skip
     text: str | None = None
     image_url: str | ImageUrl | None = None
+    detail: Any = None
+    """The Responses API has `ImageUrl.detail` here."""
 
     def __post_init__(self) -> None:
         if self.text is None and self.is_text:
@@ -50,8 +54,9 @@ class ContentPart(Struct):
                 "PDF and other files, audio and video are not supported. Send their text (from "
                 "pdftotext, or a transcript), or their pages or frames as images."
             )
-        url = self.image_url
-        return attachments.image(url.url if isinstance(url, ImageUrl) else url or "")
+        given = self.image_url
+        image = given if isinstance(given, ImageUrl) else ImageUrl(given or "")
+        return attachments.image(image.url, (image.detail or self.detail) == "low")
 
 
 class Called(Struct):
@@ -110,13 +115,12 @@ def paragraphs(texts: Iterable[str | None]) -> str:
     return "\n\n".join(filter(None, texts))
 
 
-def conversation(
-    turns: list[ChatMessage], loads: Loads
-) -> tuple[tuple[Message, ...], dict[str, bytes]]:
+def conversation(turns: list[ChatMessage], loads: Loads) -> Conversation:
     """Return the messages and their images. `loads` parses the arguments of calls. Raises
     BadRequest, naming the field."""
     if not any(isinstance(turn.content, list) for turn in turns):
-        return _messages(turns, [str(turn.content or "") for turn in turns], loads), {}
+        texts = [str(turn.content or "") for turn in turns]
+        return Conversation(_messages(turns, texts, loads), {})
     attachments = Attachments()
     texts = [_text(turn, attachments) for turn in turns]
     return attachments.settled(_messages(turns, texts, loads))

@@ -305,7 +305,7 @@ def _chat(params: ChatBody) -> dict[str, Any]:
         refuse_unsupported(given, {"add_generation_prompt": (True,)})
     documents = ({"text": one} if isinstance(one, str) else one for one in params.documents)
     truncate = params.x_coeld.truncate_ahead or params.truncate
-    messages, images = conversation(params.messages, _loader())
+    messages, images, low_detail = conversation(params.messages, _loader())
     kept = _newest(messages) if truncate else messages
     if len(kept) > MESSAGES_MAX:
         text = f"messages: there are {len(messages)}, and the limit is {MESSAGES_MAX}. Send fewer."
@@ -318,6 +318,7 @@ def _chat(params: ChatBody) -> dict[str, Any]:
         "messages": kept,
         "dropped_messages": len(messages) - len(kept),
         "images": images,
+        "low_detail": tuple(mark for mark in low_detail if mark in images),
         "documents": tuple(documents),
         "continue_final": params.continue_final_message,
         "truncate": truncate,

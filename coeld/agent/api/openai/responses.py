@@ -254,7 +254,8 @@ def _other_output(item: dict[str, Any]) -> str | list[dict[str, Any]]:
         case str(text):
             return text
         case {"type": "computer_screenshot", **screenshot}:
-            return [{"type": "input_image", "image_url": screenshot.get("image_url")}]
+            image = {name: screenshot.get(name) for name in ("image_url", "detail")}
+            return [{"type": "input_image", **image}]
         case output:
             return json.dumps(output, ensure_ascii=False)
 

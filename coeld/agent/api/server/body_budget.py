@@ -25,8 +25,8 @@ TEXT_FACTOR: Final = 8
 """A byte of text takes this much memory: both processes hold it, at up to 4 bytes a character."""
 IMAGE_FACTOR: Final = 4
 """A byte of base64 takes this much memory: the body, the parsed string, and the file in both."""
-DECODED_IMAGE_BYTES: Final = 4_000_000
-"""One image's scaled pixels and embeddings take this much, at the default pixel limit."""
+DECODED_IMAGE_BYTES: Final = 12_000_000
+"""One image's scaled pixels and embeddings take about this much, at the default pixel limit."""
 WAIT_S: Final = 50.0
 """A request that has waited this long is refused, since proxies give up after 60 s."""
 WAITING_MAX: Final = 64

@@ -60,7 +60,7 @@ def prompt_for(
     share = AHEAD_ANSWER_SHARE if ask.truncate_ahead else ANSWER_SHARE
     before_reserve = total - min(ask.max_tokens or total, total // share)
     budget = min(asked.tokens, before_reserve)
-    ask, files = text.images.read(ask) if files is None else (ask, files)
+    ask, files = text.images.read(ask, context.tokens) if files is None else (ask, files)
     builder = _continued if ask.context else _fresh
     build = partial(builder, text, files=files, context=context, budget=budget)
     limit = context if ask.shift and (ask.truncate or ask.messages is None) else asked

@@ -3,7 +3,6 @@
 Caches and experts make room for its weights while it is in use.
 """
 
-import os
 import threading
 import time
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from coeld.engine.model.worker_messages import EncodeClip, ImageSetup, PackedArr
 from coeld.engine.serving.vision.clips import Clip, clip_inputs
 from coeld.errors import BadChecksum, ModelError, Overloaded
 from coeld.host.memory import read_memory
+from coeld.store.image_sizes import encoding_bytes, is_large_tile
 from coeld.store.store import Store, size_text
 from coeld.store.vision import Tower, Vision
 from coeld.wire.health import PAUSE_S_MAX
@@ -42,9 +42,11 @@ class VisionEncoder:
         """This encoder's checksums were right, so reopening it need not read all weights again."""
         self._used = False
         self.bytes = 0
-        """Counts its weights while it is open, and what a clip needs beyond a single tile."""
+        """Counts its weights while it is open, and what a clip needs beyond a small tile."""
         self.make_room: Callable[[], None] = lambda: None
         """This is called when `bytes` has grown, before the weights are read."""
+        self.cached_bytes: Callable[[], int] = lambda: 0
+        """Returns the memory of the caches that `make_room` can empty."""
         self.speed: Callable[[], float] = lambda: 1e5
         """Returns this device's speed, in int8 multiplications per microsecond."""
         self._free_at_s = 0.0
@@ -66,8 +68,8 @@ class VisionEncoder:
             expected_s = work(tower, patches) * all_patches / patches / self.speed() / 1e6
             self._free_at_s = time.monotonic() + expected_s
             try:
-                extra = activation_bytes(tower, all_patches) - activation_bytes(tower, patches)
-                self._reserve(vision.bytes + extra)
+                spare = 0 if is_large_tile(tower, patches) else encoding_bytes(tower, patches)
+                self._reserve(vision.bytes + encoding_bytes(tower, all_patches) - spare)
                 self._verify(vision)
                 request = EncodeClip(vision, {k: PackedArray.of(v) for k, v in inputs.items()})
                 deadline_s = PAUSE_S_MAX + LATE_FACTOR * expected_s
@@ -92,11 +94,12 @@ class VisionEncoder:
         """Raises CoeldError if a tile of so many patches cannot be encoded here."""
         if missing := [ref for ref in vision.blobs() if not self._store.has(ref)]:
             raise BadChecksum(self._store.damage_message(missing))
-        needed = activation_bytes(vision.tower, patches) + self.worker.start_bytes
-        if needed > read_memory().available_bytes:
+        needed = encoding_bytes(vision.tower, patches) + self.worker.start_bytes
+        freed = self.cached_bytes() if is_large_tile(vision.tower, patches) else 0
+        if needed > read_memory().available_bytes + freed:
             raise Overloaded(
                 f"No device has {size_text(needed)} of memory free to encode an image. Send a "
-                "smaller image, or end other programs."
+                "smaller image, lower engine.image_pixels_max, or end other programs."
             )
 
     def _reserve(self, size: int) -> None:
@@ -114,17 +117,3 @@ def work(tower: Tower, patches: int) -> int:
     """Count the work for one tile, in int8 multiplications."""
     matrices = 4 * tower.hidden + (3 if tower.family == "gemma4" else 2) * tower.width
     return tower.layers * patches * tower.hidden * (matrices + FLOAT_COST * 2 * patches)
-
-
-def activation_bytes(tower: Tower, patches: int) -> int:
-    """Estimate the most memory that encoding one tile takes."""
-    scores = 0 if _tiles_attention() else tower.hidden // 64 * patches
-    return (64 << 20) + 4 * patches * (8 * tower.hidden + 4 * tower.width + scores)
-
-
-def _tiles_attention() -> bool:
-    """Return whether ONNX Runtime tiles attention, for which it must know the L2 cache's size."""
-    try:
-        return os.sysconf(191) > 0  # _SC_LEVEL2_CACHE_SIZE
-    except (OSError, ValueError):
-        return False

@@ -3,9 +3,9 @@
 import hashlib
 import logging
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import accumulate
 from math import prod
@@ -21,9 +21,10 @@ from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.transport.connection import Introduction
 from coeld.engine.serving.vision.dispatch import Dispatch, Tile, fail, serve
 from coeld.engine.serving.vision.encoder import VisionEncoder
-from coeld.engine.serving.vision.tilings import PLACEHOLDER, Pixels, pixel_limit, tiling_of
+from coeld.engine.serving.vision.tilings import PLACEHOLDER, Pixels, tiling_of
 from coeld.errors import BadRequest, ModelError
 from coeld.ids import NodeId
+from coeld.store.image_sizes import SMALL_PIXELS, halvings, pixel_limit
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
 from coeld.store.vision import IMAGE_TOKEN, Vision
@@ -35,6 +36,8 @@ DECODABLE_MAX: Final = 1024
 worker."""
 REQUESTS_MAX: Final = 4
 """The images of this many requests are encoded at the same time."""
+CONTEXT_SHARE: Final = 0.5
+"""Large images are reduced if a request's images would take more than this share of its context."""
 _DECODING: Final = threading.Lock()
 """One file is decoded at a time, which bounds the memory."""
 
@@ -59,9 +62,17 @@ class ImageFile:
         self._data, self.vision, self._worker = data, vision, worker
         self.checksum = hashlib.sha256(data).digest() + cache_scope
         self.size = sizes.get(self.checksum) or worker.call(MeasureImage(data), tuple[int, int])
-        self.tiling = tiling_of(vision.tower, self.size, pixels_max)
-        self.digest = self.checksum + f"{vision.graph.sha256} {self.tiling.sizes}".encode()
         self._tiles: list[Pixels] = []
+        self.scale(pixels_max)
+
+    def scale(self, pixels_max: int) -> None:
+        """Set the limit. Call this before `tile`."""
+        self.tiling = tiling_of(self.vision.tower, self.size, pixels_max)
+        self.digest = self.checksum + f"{self.vision.graph.sha256} {self.tiling.sizes}".encode()
+
+    @property
+    def tokens(self) -> int:
+        return self.tiling.tiles * prod(self.tiling.tile) // self.vision.tower.step**2
 
     def tile(self, index: int) -> Pixels:
         """Return the pixels of one tile. Any thread may call this."""
@@ -124,19 +135,34 @@ class Images:
                 f"{self.pixels_max:,}",
             )
 
-    def read(self, ask: GenerationRequest) -> tuple[GenerationRequest, Files]:
-        """Check the files. An older image that cannot be shown becomes a note. Raises BadRequest
-        for a new one."""
-        new, files = new_marks(ask.messages, ask.images), {}
-        pixels_max = ask.relayed.image_pixels_max if ask.relayed else self.pixels_max
-        for mark, data in ask.images.items():
+    def read(self, ask: GenerationRequest, context_tokens: int) -> tuple[GenerationRequest, Files]:
+        """Check and scale the files. An older image that cannot be shown becomes a note. Raises
+        BadRequest for a new one."""
+        if not ask.images:
+            return ask, {}
+        new, files = new_marks(ask.messages, ask.images), dict[str, ImageFile]()
+
+        @contextmanager
+        def checking(mark: str) -> Iterator[None]:
             try:
-                files[mark] = self._checked(data, pixels_max, ask.cache_scope)
+                yield
             except BadRequest as exc:
+                files.pop(mark, None)
                 if mark in new:
                     which = f"image {new.index(mark) + 1}" if len(new) > 1 else "the image"
                     why = f"messages: {which} cannot be used: {exc}"
                     raise BadRequest(why, "messages") from exc
+
+        limit = ask.relayed.image_pixels_max if ask.relayed else self.pixels_max or SMALL_PIXELS
+        for mark, data in ask.images.items():
+            with checking(mark):
+                pixels_max = min(limit, SMALL_PIXELS) if mark in ask.low_detail else limit
+                files[mark] = self._measured(data, pixels_max, ask.cache_scope)
+        if ask.large_image_pixels_max:
+            _scale_large(files, ask, min(context_tokens, ask.context_tokens or context_tokens))
+        for mark, file in [*files.items()]:
+            with checking(mark):
+                self._check(file)
         return without(ask, ask.images.keys() - files.keys()), files
 
     def placed(self, files: Files, source: str, prompt: Sequence[int]) -> PromptImages | None:
@@ -162,18 +188,19 @@ class Images:
         """Answer another device's request, in any thread. Raises PeerError."""
         return serve(self.encoder, self.vision, request)
 
-    def _checked(self, data: bytes, pixels_max: int, cache_scope: bytes) -> ImageFile:
+    def _measured(self, data: bytes, pixels_max: int, cache_scope: bytes) -> ImageFile:
         if (vision := self.vision) is None:
             raise BadRequest(f"this device lacks the vision encoder of {self._manifest.name}.")
-        file = ImageFile(
+        return ImageFile(
             data, vision, pixels_max, self.encoder.worker, self._decodable, cache_scope
         )
+
+    def _check(self, file: ImageFile) -> None:
         if file.checksum not in self._decodable:
             file.tile(0)
             self._decodable[file.checksum] = file.size
             if len(self._decodable) > DECODABLE_MAX:
                 del self._decodable[next(iter(self._decodable))]
-        return file
 
     def _encode(
         self, shown: Sequence[tuple[ImageFile, int]], indices: list[int], fuse: bool
@@ -186,6 +213,18 @@ class Images:
         run = Dispatch(vision, hidden, self.encoder, self.peers).run
         self._workers.submit(run, tiles).add_done_callback(partial(_pass_on_error, tiles))
         return [tile.embeddings for tile in tiles]
+
+
+def _scale_large(files: Files, ask: GenerationRequest, context_tokens: int) -> None:
+    """Give the large images the highest limit that leaves room for the text. It depends only on the
+    request, so every coordinator finds the same."""
+    detailed = (file for mark, file in files.items() if mark not in ask.low_detail)
+    large = [file for file in detailed if prod(file.size) > SMALL_PIXELS]
+    for pixels_max in *halvings(ask.large_image_pixels_max), SMALL_PIXELS:
+        for file in large:
+            file.scale(pixels_max)
+        if sum(file.tokens for file in files.values()) <= CONTEXT_SHARE * context_tokens:
+            return
 
 
 def _pass_on_error(tiles: Sequence[Tile], run: Future[None]) -> None:

@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.engine.model.worker_messages import Size
+from coeld.store.image_sizes import gemma_tokens, pixel_limit
 from coeld.store.vision import IMAGE_TOKEN, Family, Tower
 
 Pixels = NDArray[np.uint8]
@@ -21,11 +22,6 @@ PLACEHOLDER: Final[dict[Family, str]] = IMAGE_TOKEN | {
     "qwen3_5": "<|vision_start|><|image_pad|><|vision_end|>"
 }
 """A chat template writes this for an image."""
-GEMMA_TOKENS: Final = (70, 140, 280, 560, 1120)
-"""Gemma 4 is trained for these budgets."""
-GEMMA_USUAL_TOKENS: Final = 280
-"""Its files name this budget. It is also the largest that fits into one batch, as an image must
-if its tokens attend to each other."""
 IDEFICS_TILES_MAX: Final = 6
 """Idefics has tokens for this many rows and columns of tiles."""
 FAKE: Final = "<fake_token_around_image>"
@@ -52,15 +48,6 @@ def tiling_of(tower: Tower, size: Size, pixels_max: int) -> ImageTiling:
     return FAMILIES[tower.family](tower, *size, min(pixels_max, pixel_limit(tower)))
 
 
-def pixel_limit(tower: Tower) -> int:
-    """Return the most pixels to which the model's images are scaled. Gemma 4 E2B and E4B read an
-    image causally, so it may span several batches."""
-    usual = GEMMA_USUAL_TOKENS * tower.step**2
-    if tower.family != "gemma4" or tower.pixels_max < usual:
-        return tower.pixels_max
-    return usual if tower.bidirectional else GEMMA_TOKENS[-1] * tower.step**2
-
-
 def _qwen(tower: Tower, width: int, height: int, most: int) -> ImageTiling:
     step, least = tower.step, min(tower.pixels_min, most)
     columns, rows = round(width / step), round(height / step)
@@ -77,8 +64,7 @@ def _qwen(tower: Tower, width: int, height: int, most: int) -> ImageTiling:
 
 
 def _gemma(tower: Tower, width: int, height: int, most: int) -> ImageTiling:
-    step = tower.step
-    tokens = max((n for n in GEMMA_TOKENS if n * step**2 <= most), default=GEMMA_TOKENS[0])
+    step, tokens = tower.step, gemma_tokens(tower, most)
     scale = sqrt(tokens * step**2 / (width * height))
     columns, rows = (floor(scale * side / step) for side in (width, height))
     if not rows:

@@ -2,14 +2,18 @@
 
 import math
 import threading
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
 import pytest
 
+from coeld.engine.serving.vision import encoder as encoding
 from coeld.engine.serving.vision.clips import Clip
 from coeld.engine.serving.vision.encoder import VisionEncoder
 from coeld.engine.serving.vision.images import ImageFile
+from coeld.errors import Overloaded
+from coeld.store import image_sizes
 from coeld.store.store import Store
 from coeld.wire.ipc.commands import TokenizePrompt
 from coeld.wire.ipc.events import ChunksDone
@@ -49,9 +53,8 @@ def test_only_the_same_client_is_spared_the_check_of_an_image(store, monkeypatch
     images, counts = opened(store).text.images, []
     for tenant in 1, 1, 3:
         messages = (Message(role="user", content=MARKS[0]),)
-        images.read(
-            GenerationRequest(messages=messages, images={MARKS[0]: IMAGES[0]}, tenant=tenant)
-        )
+        ask = GenerationRequest(messages=messages, images={MARKS[0]: IMAGES[0]}, tenant=tenant)
+        images.read(ask, context_tokens=4096)
         counts.append(len(decoded))
     assert counts == [1, 1, 2]
 
@@ -70,6 +73,23 @@ def test_the_encoder_takes_its_part_of_a_set_budget_until_it_is_idle(store) -> N
     model.measure_memory()
     offloader.settle()
     assert offloader.bytes == experts
+
+
+def test_caches_make_room_for_a_large_tile(tmp_path, monkeypatch) -> None:
+    add(store := Store(tmp_path / "store"), write_seeing(tmp_path / "source", "qwen3_5"), *FLOAT32)
+    model = opened(store)
+    encoder, vision, reserved = model.text.images.encoder, model.manifest.vision, []
+    monkeypatch.setattr(image_sizes, "SMALL_PIXELS", 1000)
+    monkeypatch.setattr(encoding, "read_memory", lambda: SimpleNamespace(available_bytes=0))
+    clip = Clip.of(np.zeros((80, 80, 3), np.uint8), vision.tower.step)
+    with pytest.raises(Overloaded):
+        encoder.encode(vision, clip)
+    encoder.cached_bytes = lambda: 10**9
+    encoder.make_room = lambda: reserved.append(encoder.bytes)
+    encoder.encode(vision, clip)
+    patches = (80 // vision.tower.patch) ** 2
+    assert reserved == [vision.bytes + image_sizes.encoding_bytes(vision.tower, patches)]
+    assert encoder.bytes == vision.bytes
 
 
 def test_the_encoder_is_verified_only_when_it_is_first_opened(store, monkeypatch) -> None:

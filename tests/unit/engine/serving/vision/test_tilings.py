@@ -19,13 +19,9 @@ from coeld.wire.requests import GenerationRequest, Message
 from lab.models.rewriting import rewrite, tensors_in
 from lab.models.tiny_vision import PROCESSORS, image_file, write_seeing
 from tests.harness.open_models import opened
+from tests.harness.towers import E2B
 from tests.harness.vision import MARKS, add
 
-E2B = Tower(
-    family="gemma4", layers=16, hidden=768, width=3072, patch=16, merge=3,
-    pixels_min=161_280, pixels_max=645_120,
-)  # fmt: skip
-"""This is what 0.5.0 has stored for it."""
 TABLE = "model.vision_tower.patch_embedder.position_embedding_table"
 
 
