@@ -36,39 +36,15 @@ SHARED = (
 )
 HEALTH_RULES = "swarm.health"
 """This package has the same last name as the module coeld.wire.health."""
+NODE_MESSAGES = ("coeld.wire.ipc.node", "coeld.wire.ipc.backend", "coeld.wire.ipc.failure")
+"""The node shares this part of the engine's protocol."""
 STAGES = ("perception", "deployment", "compression", "update")
 VOCABULARY = (
-    "ids",
-    "errors",
-    "routes",
-    "events",
-    "records",
-    "messages",
-    "rollout",
-    "copying",
-    "facts",
-    "readings",
-    "kv_bits",
-    "lot_sets",
-    "sections",
-    "layout",
-    "shares",
-    "demand",
-    "shared_table",
-    "status_node",
-    "status_auction",
-    "defaults",
-    "pruning",
-    "context",
-    "workload",
-    "health",
-    "deaths",
-    "fair_queue",
-    "requests",
-    "device_names",
-    "offer",
-    "problems",
-)
+    "ids", "errors", "routes", "events", "node_messages", "records", "messages", "rollout",
+    "copying", "facts", "readings", "kv_bits", "lot_sets", "sections", "layout", "shares", "demand",
+    "shared_table", "status_node", "status_auction", "defaults", "pruning", "context", "workload",
+    "health", "deaths", "fair_queue", "requests", "device_names", "offer", "problems",
+)  # fmt: skip
 CORE = (
     *VOCABULARY,
     "node",
@@ -146,6 +122,8 @@ def part_of(module: str) -> str:
     for package in (HEALTH_RULES, *POLICIES):
         if module.startswith(f"coeld.{package}"):
             return package
+    if module.startswith(NODE_MESSAGES):
+        return "node_messages"
     top, *names = [*module.split("."), "", ""]
     return "" if top != "coeld" else names[names[0] in GROUPS]
 

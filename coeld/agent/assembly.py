@@ -31,12 +31,10 @@ from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.settings.network import is_loopback
 from coeld.swarm.events import (
-    CallFailed,
     EngineStarted,
     EngineStopped,
     Event,
     LinksMeasured,
-    LoadFailed,
     MessageReceived,
     ModelEvent,
     NeighbourLost,
@@ -45,6 +43,7 @@ from coeld.swarm.events import (
 )
 from coeld.swarm.node import Node, NodeConfig
 from coeld.trust.accounts import LocalAccounts
+from coeld.wire.ipc.node import CallFailed, LoadFailed, OpenFailed
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.records import MeasuredLink
 
@@ -149,6 +148,8 @@ class Parts:
             self.reach.doubt(event.node)
         if isinstance(event, LoadFailed):
             self.repair.load_failed(event.why)
+        if isinstance(event, OpenFailed):
+            self.repair.load_failed(event.failure.message)
         if isinstance(event, ResourcesSampled):
             event = ResourcesSampled(event.resources, bool(self.models.library.importing))
         if isinstance(event, EngineStopped):

@@ -15,13 +15,11 @@ from coeld.agent.support.tasks import run_until
 from coeld.swarm.events import (
     AssignSlot,
     BeginRequest,
-    BeginTest,
     Connect,
     DeleteModel,
     Disconnect,
     Effect,
     Event,
-    LoadLots,
     MessageReceived,
     OpenVersion,
     Publish,
@@ -30,9 +28,9 @@ from coeld.swarm.events import (
     SaveRelapses,
     Send,
     SlotEffect,
-    SwapRoutes,
     Tick,
 )
+from coeld.wire.ipc.node import LoadLots, SetRoutes
 
 TIMER_S: Final = 0.001
 """The loop rounds to this. A timer that comes before the deadline would be set again and again."""
@@ -129,13 +127,11 @@ class NodeDriver:
             case OpenVersion(_name, model):
                 sync.forget()
                 client.open(model)
-            case BeginTest():
-                self._parts.engine.test(effect.slot)
             case AssignSlot(name):
                 log.info("%s %s", "opening" if name else "closing", name or client.name)
                 client.assign(name)
                 self._parts.weights.assign(client)
             case _:
                 client.perform(effect)
-                if isinstance(effect, SwapRoutes) and not client.is_prepared:
+                if isinstance(effect, SetRoutes) and not client.is_prepared:
                     self._parts.forwarder.prepare(client)

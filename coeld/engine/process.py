@@ -46,18 +46,11 @@ from coeld.wire.ipc.commands import (
     OpenSlot,
     Ping,
     RunEncoder,
-    SetHealth,
     SetPaths,
     SlotCommand,
 )
-from coeld.wire.ipc.events import (
-    EngineReady,
-    HealthChanged,
-    KernelsMeasured,
-    KvMemoryChanged,
-    PeerSilent,
-    Pong,
-)
+from coeld.wire.ipc.events import EngineReady, KernelsMeasured, PeerSilent, Pong
+from coeld.wire.ipc.node import HealthChanged, KvMemoryChanged, SetHealth
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.ipc.stats import EngineStats, PeerCalls, RequestCounts
 from coeld.wire.routes import ChosenPath

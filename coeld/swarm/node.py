@@ -16,15 +16,11 @@ from coeld.swarm.events import (
     Admission,
     ApiMoved,
     AssignSlot,
-    BackendChosen,
     BrokersReached,
-    CallFailed,
-    DeviceTested,
     Effect,
     EngineStopped,
     Event,
     KeyChanging,
-    KvMemoryReported,
     LinksMeasured,
     MessageReceived,
     ModelEvent,
@@ -54,6 +50,7 @@ from coeld.swarm.slot import Slot
 from coeld.wire.copying import updated
 from coeld.wire.demand import Priority
 from coeld.wire.health import FAULTS, HealthTable, RelapseRecord
+from coeld.wire.ipc.node import BackendChanged, CallFailed, KvMemoryChanged, SelfTestEnded
 from coeld.wire.records import LINKS_MAX, Release
 from coeld.wire.status_node import NodeStatus
 
@@ -323,8 +320,8 @@ class Node:
         if isinstance(event, ModelEvent):
             self.residency.take(event, now)
             self._resided_for = None
-        elif isinstance(event, BackendChosen):
-            self.slots[event.slot].memory_factor = event.memory_factor
+        elif isinstance(event, BackendChanged):
+            self.slots[event.slot].memory_factor = event.status.memory_factor
             self._resided_for = None
         elif isinstance(event, SubmissionFailed):
             self._submissions.add_failed(event.trace_id, event.content_id, now)
@@ -369,9 +366,9 @@ class Node:
                 nodes = {node for swarm in swarms for node in swarm.records}
                 measured = with_links(me, links, nodes, LAN)
                 self.perception.advertise(measured, urgent=measured.probed != me.probed)
-            case KvMemoryReported(lacks_kv_memory):
+            case KvMemoryChanged(lacks_kv_memory):
                 self.perception.advertise(updated(me, lacks_kv_memory=lacks_kv_memory))
-            case DeviceTested(passed) if self.health:
+            case SelfTestEnded(passed) if self.health:
                 self._out += self._probation.tested(self.health, passed, now)
             case EngineStopped(cause, work, has_crashed):
                 self.relapses.cancel_test()

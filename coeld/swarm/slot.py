@@ -22,22 +22,14 @@ from coeld.swarm.events import (
     Effect,
     EndRequests,
     EngineStarted,
-    LoadFailed,
-    LoadProgress,
-    LotsLoaded,
-    MissesMeasured,
     NanConfirmed,
     OpenVersion,
-    ProtectionReported,
-    PruningReported,
     ReleaseFound,
     Report,
     SlotEffect,
     SlotEvent,
     StoreChecked,
-    SwapRoutes,
     TableChecked,
-    Used,
     VersionReplaced,
     WeightsChecked,
 )
@@ -54,6 +46,17 @@ from coeld.swarm.update.holdings import Holdings
 from coeld.swarm.update.switchover import Switchover
 from coeld.wire.copying import updated
 from coeld.wire.deaths import fatal_requests, stopped_requests, suspected_requests
+from coeld.wire.ipc.node import (
+    KeepWaiting,
+    LoadFailed,
+    LotsLoaded,
+    MissRateMeasured,
+    OpenFailed,
+    ProtectionChanged,
+    PruningChanged,
+    RequestsCounted,
+    SetRoutes,
+)
 from coeld.wire.offer import Offer, offer_for
 from coeld.wire.records import NO_MODEL, DeviceRecord, ModelRecord
 from coeld.wire.rollout import Versions
@@ -93,7 +96,7 @@ class Slot:
         self.index = index
         self.name = name
         self.memory_factor = 1.0
-        """See BackendChosen."""
+        """See BackendChanged."""
         self.cramped = False
         """Another model still holds some of this one's memory, so nothing may be loaded."""
         self.idle = False
@@ -275,7 +278,7 @@ class Slot:
 
         still_loading = switchover.served != state.demand.all_lots
         if still_loading and switchover.served != served_before:
-            self._out.append(LoadProgress())
+            self._out.append(KeepWaiting())
         self._advertise_progress(state, swarm, now)
 
     def _send_routes(self, state: Placement, swarm: Swarm, now: float) -> None:
@@ -292,7 +295,7 @@ class Slot:
             return
         state.table = table
         state.table_at = now
-        self._out.append(SwapRoutes(table))
+        self._out.append(SetRoutes(table))
 
     def _advertise_progress(self, state: Placement, swarm: Swarm, now: float) -> None:
         """Progress travels with the next heartbeat, unless other devices are waiting for it."""
@@ -342,7 +345,7 @@ class Slot:
         match event:
             case EngineStarted(demand) if demand is None or self.name in (None, demand.name):
                 self._engine_started(event, now)
-            case LoadFailed(lots) if not lots:
+            case OpenFailed():
                 self.advertise(updated(self.record, opening=False))
             case LotsLoaded(lots) if self.placement:
                 self.placement.holdings.loaded(lots)
@@ -362,20 +365,20 @@ class Slot:
             case Drained():
                 self.rollout.drained()
                 self._advertise_versions()
-            case MissesMeasured(found) if moved(self.record.miss_exponent, found, 0.9, 1.1):
+            case MissRateMeasured(found) if moved(self.record.miss_exponent, found, 0.9, 1.1):
                 self.advertise(updated(self.record, miss_exponent=round(found, 1)), urgent=False)
             case TableChecked(model, holding) if model == self.record.hash:
                 self.advertise(updated(self.record, table=holding))
             case DraftHeadFound(model, size_bytes) if self.placement and model == self.record.hash:
                 self.placement.demand = replace(self.placement.demand, draft_head_bytes=size_bytes)
-            case PruningReported(state) if self.placement:
+            case PruningChanged(state) if self.placement:
                 self.advertise(updated(self.record, pruning=state), urgent=bool(state.schedules))
-            case ProtectionReported(lacks_kv_copies, spill_fault, offloads):
+            case ProtectionChanged(lacks_kv_copies, spill_fault, offloads):
                 new = updated(self.record, lacks_kv_copies=lacks_kv_copies, spill_fault=spill_fault)
                 self.advertise(updated(new, offloading=offloads), urgent=False)
             case NanConfirmed():
                 self.advertise(updated(self.record, computes_nan=True))
-            case Used():
+            case RequestsCounted():
                 self.advertise(updated(self.record, computes_nan=False))
                 self.rate_meter.count(event, now)
                 self._advertise_rates(now)

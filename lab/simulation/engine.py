@@ -30,6 +30,7 @@ from coeld.wire.fair_queue import FairQueue
 from coeld.wire.health import DISK_STALL_S, PING_S, STEP_S_MAX, Condition, HealthTable
 from coeld.wire.ipc import commands, events
 from coeld.wire.ipc.failure import Failure
+from coeld.wire.ipc.node import HealthChanged, KeepWaiting, RunSelfTest, SelfTestEnded, SetHealth
 from coeld.wire.layout import ranks, shares
 from coeld.wire.requests import (
     Admitted,
@@ -105,7 +106,7 @@ class SimEngine:
         self.process = Process()
         self.faults, self._on_death = faults, on_death
         self.health = HealthTable(device.id, deadline_s, lambda: device.clock(world.now))
-        self.health.on_change = lambda finding: send(events.HealthChanged(finding))
+        self.health.on_change = lambda finding: send(HealthChanged(finding))
         self._steps, self._board = set[StepCounter](), RouteBoard()
         shape = world.demand.layers, world.demand.experts
         self._held = held = SimpleNamespace(shape=shape, requantized=0, whole=(), cold=0)
@@ -124,11 +125,11 @@ class SimEngine:
         match command:
             case commands.Ping():
                 self._send(events.Pong(steps=tuple(step.report() for step in self._steps)))
-            case commands.KeepWaiting():
+            case KeepWaiting():
                 self._worked_s = self._world.now
-            case commands.RunSelfTest():
+            case RunSelfTest():
                 self.process.spawn(self._test())
-            case commands.SetHealth(finding):
+            case SetHealth(finding):
                 self.health.merge(finding)
             case commands.WatchPeer(node=node, is_overdue=True):
                 self._want_pings([node, *self._engines])
@@ -234,7 +235,7 @@ class SimEngine:
             passed = None if self._router.exclude(error) else False
         except PeerError as error:
             self._router.failed(error)
-        self._send(events.SelfTestEnded(passed))
+        self._send(SelfTestEnded(passed))
 
     async def _pass(self, batch: Sequence[_Request]) -> list[NodeId]:
         """Return the devices that have computed it. An empty batch stands for a test."""

@@ -24,14 +24,15 @@ from coeld.agent.forwarding.window import RequestWindow
 from coeld.errors import CoeldError, FetchFailed
 from coeld.ids import NodeId
 from coeld.settings.engine import EngineSettings
-from coeld.swarm.events import BeginTest, Effect, LoadProgress, SaveRelapses
+from coeld.swarm.events import Effect, SaveRelapses
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim.device import SimDevice, SimStalls, Spec
 from coeld.swarm.sim.world import MODEL
 from coeld.wire.deaths import Death
 from coeld.wire.fair_queue import Ticket
 from coeld.wire.health import STEP_S_MAX, Condition, Finding, RelapseRecord
-from coeld.wire.ipc.commands import EngineCommand, SetHealth
+from coeld.wire.ipc.commands import EngineCommand
+from coeld.wire.ipc.node import KeepWaiting, RunSelfTest, SetHealth
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.requests import Admitted, Done, GenerationRequest, TextDelta
 from lab.simulation.engine import Faults, SimEngine, next_token
@@ -279,11 +280,9 @@ class ServingSwarm:
         self.world.watchers.append(self._perform)
 
     def _perform(self, _world: World, device: SimDevice, effect: Effect) -> None:
-        if isinstance(effect, BeginTest):
-            self.members[device.id]._client.test(effect.slot)
-        elif isinstance(effect, SaveRelapses):
+        if isinstance(effect, SaveRelapses):
             self.saved_relapses[device.id] = effect
-        elif isinstance(effect, LoadProgress):
+        elif isinstance(effect, RunSelfTest | KeepWaiting):
             self.members[device.id]._client.slots[0].perform(effect)
 
     def start(self, device: SimDevice, deadline_ms: int) -> None:

@@ -12,23 +12,20 @@ from coeld.sizing.lot_sets import LotForm, lot_set
 from coeld.swarm.events import (
     Admit,
     Drained,
-    DropLots,
     Effect,
     EndRequests,
     EngineStarted,
     EngineStopped,
-    LoadFailed,
-    LoadLots,
     OpenVersion,
     ReleaseFound,
     Report,
     ResourcesSampled,
-    SwapRoutes,
 )
 from coeld.swarm.sim.device import SimDevice as PlainDevice
 from coeld.swarm.sim.device import Spec
 from coeld.swarm.sim.world import MODEL
 from coeld.swarm.sim.world import World as PlainWorld
+from coeld.wire.ipc.node import DropLots, LoadFailed, LoadLots, SetRoutes
 from coeld.wire.layout import Layout, shares
 from coeld.wire.messages import Message, decode, encode
 from coeld.wire.records import read_record
@@ -165,7 +162,7 @@ class World(PlainWorld):
                 device.chosen = device.found[model].demand
                 self._empty(device)
                 self.after(device.open_s, self.start_engine, device, device.life)
-            case SwapRoutes():
+            case SetRoutes():
                 device.tables += 1
             case Report(text):
                 self.reports.append((self.now, device.id, text))

@@ -24,6 +24,15 @@ from coeld.wire.ipc import commands, events
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.kernels import KINDS, Kernels, Timing
 from coeld.wire.ipc.link import parse_command
+from coeld.wire.ipc.node import (
+    DropLots,
+    LoadLots,
+    LotsLoaded,
+    OpenFailed,
+    RequestsCounted,
+    RunSelfTest,
+    SelfTestEnded,
+)
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.ipc.stats import EngineStats, RequestCounts
 from coeld.wire.requests import Admitted, Done, GenerationRequest, Reasoning, TextDelta, TokensSent
@@ -72,18 +81,18 @@ class FakeEngine:
                 self.open(command)
             case commands.CloseSlot(slot):
                 self.close(slot)
-            case commands.LoadExperts(slot, lots):
+            case LoadLots(lots, slot=slot):
                 self.lots |= set(lots)
-                self.send(events.ExpertsLoaded(slot, lots))
-            case commands.DropExperts(lots=lots):
+                self.send(LotsLoaded(lots, slot=slot))
+            case DropLots(lots=lots):
                 self.lots -= set(lots)
             case commands.CancelRequest(ident):
                 self.cancelled.append(ident)
                 self.requests.pop(ident, None)
             case commands.Ping():
                 self.send(events.Pong())
-            case commands.RunSelfTest():
-                self.send(events.SelfTestEnded(True))
+            case RunSelfTest():
+                self.send(SelfTestEnded(True))
             case commands.GetStats(slot):
                 self.send(self.stats(slot))
             case commands.Generate(slot, ident, ask):
@@ -98,7 +107,7 @@ class FakeEngine:
         try:
             manifest = self.store.version(name, version) if version else self.store.manifest(name)
         except CoeldError as exc:
-            self.send(events.OpenFailed(slot, name, Failure.of(exc)))
+            self.send(OpenFailed(name, Failure.of(exc), slot=slot))
             return
         self.close(slot)
         self.send(events.SlotOpened(slot, name, manifest.hash, self.options.context_tokens))
@@ -183,7 +192,7 @@ class FakeEngine:
                 requantized={},
             )
             if not job.is_relayed:
-                self.send(events.RequestsCounted(job.slot, RequestCounts(1, 7, job.sent)))
+                self.send(RequestsCounted(1, 7, job.sent, slot=job.slot))
             self.reply(ident, done)
             return
         job.sent += 1

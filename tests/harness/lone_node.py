@@ -12,8 +12,6 @@ from coeld.swarm.events import (
     Effect,
     EngineStarted,
     Event,
-    LoadLots,
-    LotsLoaded,
     MessageReceived,
     Publish,
     ResourcesSampled,
@@ -21,6 +19,7 @@ from coeld.swarm.events import (
     Tick,
 )
 from coeld.swarm.node import Node, NodeConfig
+from coeld.wire.ipc.node import LoadLots, LotsLoaded
 from coeld.wire.layout import Block, Layout, Participant
 from coeld.wire.messages import Beat, Delta, Message, decode, encode
 from coeld.wire.records import DeviceRecord, MemberEntry, ModelRecord

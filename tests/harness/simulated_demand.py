@@ -15,6 +15,7 @@ from coeld.swarm import events
 from coeld.swarm.models.selection import sized
 from coeld.swarm.sim.device import SimDevice, Spec
 from coeld.swarm.sim.world import PROBE_S, World
+from coeld.wire.ipc.node import DropLots, LoadLots, LotsLoaded, SetRoutes
 
 OPEN_S = 0.5
 LOT_BYTES = 10_000_000
@@ -130,18 +131,16 @@ class DemandWorld(World):
         match effect:
             case events.AssignSlot(name, slot=slot):
                 self._assign(device, slot, name)
-            case events.LoadLots(lots, slot=slot):
+            case LoadLots(lots, slot=slot):
                 slots[slot].lots.update(() if effect.form is LotForm.STORED else lots)
                 used = sum(len(held.lots) for held in slots.values()) * LOT_BYTES
                 assert used <= device.spec.budget_bytes, f"{device.id} loads {used} bytes"
                 device.lots_loaded += len(lots)
                 read_s = len(lots) * LOT_BYTES / (device.spec.disk_mb_per_s * 1e6)
-                self.after(
-                    read_s, self._notify, device, slots[slot], events.LotsLoaded(lots, slot=slot)
-                )
-            case events.DropLots(lots, slot=slot):
+                self.after(read_s, self._notify, device, slots[slot], LotsLoaded(lots, slot=slot))
+            case DropLots(lots, slot=slot):
                 slots[slot].lots.difference_update(lots)
-            case events.SwapRoutes(table):
+            case SetRoutes(table):
                 self.after(PROBE_S, self._measure, device, table)
             case events.BeginRequest(number, slot):
                 request = self.requests[number]

@@ -36,6 +36,15 @@ from coeld.swarm.sim.world import PROBE_S
 from coeld.wire.ipc import commands
 from coeld.wire.ipc import events as reports
 from coeld.wire.ipc.failure import Failure
+from coeld.wire.ipc.node import (
+    DropLots,
+    KeepWaiting,
+    LoadLots,
+    LotsLoaded,
+    RunSelfTest,
+    SelfTestEnded,
+    SetRoutes,
+)
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.layout import shares
 from coeld.wire.requests import Admitted, Done, GenerationRequest, TextDelta, TokensSent
@@ -132,12 +141,12 @@ class HouseMember:
                 self._client.slots[slot].assign(name)
                 self.engine.slots.pop(slot, None)
                 self._open(slot)
-            case events.LoadLots(lots, form, slot=slot):
+            case LoadLots(lots, form, slot=slot):
                 self._client.slots[slot].load(lots, form)
-            case events.BeginTest():
-                self._house.after(TEST_S, self._deliver, events.DeviceTested(True))
-            case events.SlotEffect(slot=slot):
-                self._client.slots[slot].perform(effect)
+            case RunSelfTest():
+                self._house.after(TEST_S, self._deliver, SelfTestEnded(True))
+            case _:
+                self._client.slots[effect.slot].perform(effect)
 
     # The agent
 
@@ -197,18 +206,18 @@ class HouseMember:
                 engine.answers.pop(ident).cancel()
             case commands.Generate() if opened:
                 engine.answers[command.id] = engine.process.spawn(self._generate(opened, command))
-            case commands.KeepWaiting() if opened:
+            case KeepWaiting() if opened:
                 opened.progressed_at = self.device.clock(house.now)
-            case commands.SetRoutes(table=table) if opened:
+            case SetRoutes(table=table) if opened:
                 opened.table = self.device.table = table
                 house.after(PROBE_S, house.measure_links, self.device)
-            case commands.DropExperts(lots=lots) if opened:
+            case DropLots(lots=lots) if opened:
                 kept = ~lot_set(lots, opened.demand.experts)
                 opened.resident, opened.cold = opened.resident & kept, opened.cold & kept
-            case commands.LoadExperts() if opened:
+            case LoadLots() if opened:
                 engine.process.spawn(self._load(opened, command))
 
-    async def _load(self, opened: OpenModel, order: commands.LoadExperts) -> None:
+    async def _load(self, opened: OpenModel, order: LoadLots) -> None:
         """The disk reads for one order at a time. Cold lots read only what they carry."""
         demand, engine, now = opened.demand, self.engine, asyncio.get_running_loop().time()
         lots, is_cold = lot_set(order.lots, demand.experts), order.form is LotForm.COLD
@@ -221,7 +230,7 @@ class HouseMember:
         opened.cold = opened.cold | lots if is_cold else opened.cold & ~lots
         opened.resident = opened.resident & ~lots if is_cold else opened.resident | lots
         if engine.slots.get(order.slot) is opened:
-            self._client.slots[order.slot].emit(events.LotsLoaded(order.lots))
+            self._client.slots[order.slot].emit(LotsLoaded(order.lots))
 
     async def _generate(self, opened: OpenModel, order: commands.Generate) -> None:
         def reply(payload: reports.Payload) -> None:

@@ -7,11 +7,12 @@ from random import Random
 import pytest
 
 from coeld.errors import FatalRequest
-from coeld.swarm.events import BeginTest, DeviceTested, EngineStopped, SaveRelapses
+from coeld.swarm.events import EngineStopped, SaveRelapses
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.node_status import predicted_token_us
 from coeld.swarm.sim.device import Spec
 from coeld.wire.health import RELAPSES_MAX, HealthTable, RelapseCause, RelapseRecord
+from coeld.wire.ipc.node import RunSelfTest, SelfTestEnded
 from lab.simulation.engine import KILLS_COORDINATOR, KILLS_RANKS
 from lab.simulation.fleets import qwen, world_of
 from lab.simulation.serving import ServingSwarm, run
@@ -133,8 +134,8 @@ def test_four_pis_keep_their_speed_whatever_the_bars(dying, count, is_back, move
     world = world_of(0, qwen(), [pi] * 4, config=config)
 
     def pass_tests(_world, device, effect) -> None:
-        if isinstance(effect, BeginTest):
-            world.after(2, world.feed, device, DeviceTested(True))
+        if isinstance(effect, RunSelfTest):
+            world.after(2, world.feed, device, SelfTestEnded(True))
 
     world.watchers[:] = [pass_tests]
     world.start_all()

@@ -8,8 +8,10 @@ from random import Random
 import pytest
 
 from coeld.swarm.deployment.triggers import DEBOUNCE_S
-from coeld.swarm.events import BackendChosen, SharedTableChanged, UnloadRequested
+from coeld.swarm.events import SharedTableChanged, UnloadRequested
 from coeld.swarm.models.residency import WARM_S
+from coeld.wire.ipc.backend import BackendStatus
+from coeld.wire.ipc.node import BackendChanged
 from tests.harness.seeds import seeds
 from tests.harness.simulated_demand import DemandWorld, model
 
@@ -97,7 +99,7 @@ def test_the_loss_of_two_devices_is_debounced_only_while_idle(asked: bool) -> No
 def test_a_back_end_that_takes_more_memory_holds_fewer_experts() -> None:
     world = DemandWorld(1, [700, 700], A)
     device = world.all[0]
-    world.feed(device, BackendChosen(3.5))
+    world.feed(device, BackendChanged(BackendStatus(memory_factor=3.5)))
     world.run(120)
     layout = device.node.slots[0].placement.switchover.layout
     lots = sum(block.size for block in layout.primary if block.device == device.id)

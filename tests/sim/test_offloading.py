@@ -8,11 +8,11 @@ import pytest
 from coeld.diagnosis.verdict import OFFLOAD_SLOWDOWN_MIN
 from coeld.sizing.lot_sets import LotForm
 from coeld.swarm.deployment.triggers import GRACE_S
-from coeld.swarm.events import LoadFailed, MissesMeasured
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim import checkers
 from coeld.swarm.sim.device import Spec
 from coeld.swarm.sim.world import MODEL
+from coeld.wire.ipc.node import LoadFailed, MissRateMeasured
 from lab.simulation.simulated import World, unbroken
 from tests.harness.seeds import seeds
 
@@ -90,7 +90,7 @@ def test_a_measured_miss_rate_changes_the_layout_once_and_its_noise_never(seed: 
     def measure(exponent: float) -> int:
         before = world.layout.generation
         for _ in range(12):
-            world.feed(rng.choice(world.up()), MissesMeasured(exponent * rng.uniform(1, 1.3)))
+            world.feed(rng.choice(world.up()), MissRateMeasured(exponent * rng.uniform(1, 1.3)))
             world.run(10)
         return world.layout.generation - before
 

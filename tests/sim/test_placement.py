@@ -9,11 +9,12 @@ from msgspec.structs import replace
 from coeld.swarm.deployment.auction import Auction, BidderState
 from coeld.swarm.deployment.fleet import LAN, FleetLink
 from coeld.swarm.deployment.triggers import DRIFT_S, GRACE_S
-from coeld.swarm.events import DropLots, LoadLots, MessageReceived
+from coeld.swarm.events import MessageReceived
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim import checkers
 from coeld.swarm.sim.world import ENGINE_S, PROBE_S
 from coeld.swarm.snapshot import Swarm
+from coeld.wire.ipc.node import DropLots, LoadLots
 from coeld.wire.layout import ranks, stages
 from coeld.wire.messages import Delta
 from coeld.wire.offer import Offer

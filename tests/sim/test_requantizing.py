@@ -7,12 +7,12 @@ import pytest
 
 from coeld.sizing.lot_sets import layer_set
 from coeld.swarm.deployment.triggers import GRACE_S
-from coeld.swarm.events import SwapRoutes
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim import checkers
 from coeld.swarm.sim.device import SimNetwork, Spec
 from coeld.swarm.sim.world import MODEL
 from coeld.swarm.update.holdings import RETRY_S_MAX
+from coeld.wire.ipc.node import SetRoutes
 from coeld.wire.layout import shares
 from lab.simulation.simulated import World
 from tests.harness.seeds import seeds
@@ -45,7 +45,7 @@ def settled(seed: int, layers: list[float], config: NodeConfig = ALLOWED) -> Wor
 def test_a_plug_is_pulled_and_the_model_goes_on_in_fewer_bits_and_gets_them_back(seed: int) -> None:
     world, tables = settled(seed, [4.5, 4.5, 4.5]), []
     world.watchers.append(
-        lambda _w, _d, e: tables.extend([e.table] if isinstance(e, SwapRoutes) else [])
+        lambda _w, _d, e: tables.extend([e.table] if isinstance(e, SetRoutes) else [])
     )
     assert not world.layout.requantized
     world.crash(lost := world.device(seed % 3))

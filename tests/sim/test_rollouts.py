@@ -11,11 +11,12 @@ import pytest
 from coeld.ids import ModelHash
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotForm
-from coeld.swarm.events import Effect, LoadLots, OpenVersion, SwapRoutes
+from coeld.swarm.events import Effect, OpenVersion
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim import checkers
 from coeld.swarm.sim.device import Spec
 from coeld.swarm.sim.world import MODEL
+from coeld.wire.ipc.node import LoadLots, SetRoutes
 from coeld.wire.rollout import RolloutProgress
 from lab.simulation.simulated import Device, Request, World
 from tests.harness.seeds import seeds
@@ -169,7 +170,7 @@ def test_who_opens_the_new_version_sooner_waits_for_the_rest_and_misses_no_memor
     missed = []
     world.watchers.append(
         lambda _world, _device, effect: missed.extend(
-            [effect.table.missing_bytes] if isinstance(effect, SwapRoutes) else []
+            [effect.table.missing_bytes] if isinstance(effect, SetRoutes) else []
         )
     )
     everywhere(world)

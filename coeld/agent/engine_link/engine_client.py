@@ -30,15 +30,7 @@ from coeld.host.memfd import memfd_create
 from coeld.host.sensors import UNKNOWN, Speeds
 from coeld.ids import NodeId
 from coeld.store.store import Store
-from coeld.swarm.events import (
-    CallFailed,
-    DeviceTested,
-    EngineStarted,
-    EngineStopped,
-    Event,
-    KvMemoryReported,
-    Tick,
-)
+from coeld.swarm.events import EngineStarted, EngineStopped, Event, Tick
 from coeld.swarm.health.watchdog import CHECK_S, Watchdog
 from coeld.wire.deaths import LOG_BYTES, Death, unpack_work
 from coeld.wire.demand import SLOTS_MAX
@@ -49,14 +41,13 @@ from coeld.wire.ipc.commands import (
     Generate,
     GetStats,
     Ping,
-    RunSelfTest,
-    SetHealth,
     SetPaths,
     TokenizePrompt,
     TokenizeText,
 )
 from coeld.wire.ipc.kernels import Kernels
 from coeld.wire.ipc.link import parse_event
+from coeld.wire.ipc.node import CallFailed, HealthChanged, KvMemoryChanged, SelfTestEnded, SetHealth
 from coeld.wire.ipc.options import ENGINE_COMMAND, EngineOptions
 from coeld.wire.ipc.stats import EngineStats
 from coeld.wire.records import MeasuredLink
@@ -185,10 +176,6 @@ class EngineClient:
         """Return the time since the last forward pass, for any device, or 0 during one."""
         stats = await self.stats() if any(slot.model for slot in self.slots) else None
         return math.inf if stats is None or stats.idle_s is None else stats.idle_s
-
-    def test(self, slot: int) -> None:
-        """Have the engine test this device with the slot's model."""
-        self._send(RunSelfTest(slot))
 
     def use_paths(self, paths: Mapping[NodeId, ChosenPath | None]) -> None:
         """Have this engine, and later ones, connect to other devices on these paths."""
@@ -372,24 +359,20 @@ class EngineClient:
                 answered.set()
             case EngineStats():
                 raise FrameError("stats came that nobody has asked for")
-            case events.SelfTestEnded(passed):
-                self._emit(DeviceTested(passed))
-            case events.KvMemoryChanged(lacks_kv_memory):
-                self._emit(KvMemoryReported(lacks_kv_memory))
+            case SelfTestEnded() | KvMemoryChanged() | CallFailed():
+                self._emit(event)
             case events.KernelsMeasured(kernels):
                 self._set_kernels(kernels)
             case events.PeerSilent(node):
                 self.on_peer_silent(node)
-            case events.HealthChanged(finding):
+            case HealthChanged(finding):
                 self.health.merge(finding)
                 self._emit(Tick())  # the node may have to gossip it
             case events.ShareRecall():
                 self.on_recall(event)
-            case events.PeerCallFailed(node):
-                self._emit(CallFailed(node))
             case events.EngineReady() | events.StartFailed():
                 raise FrameError(f"{type(event).__name__} came from an engine that was running")
-            case _ if isinstance(event, events.SlotReport):
+            case _ if isinstance(event, events.SlotNews):
                 self.slots[event.slot].handle(event)
             case _:
                 assert_never(event)

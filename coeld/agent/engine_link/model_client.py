@@ -8,7 +8,7 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
-from typing import Final, assert_never
+from typing import Final
 
 from msgspec import Raw, structs
 
@@ -22,28 +22,28 @@ from coeld.store.store import Store
 from coeld.swarm.events import (
     Admit,
     AnswersRunning,
-    BackendChosen,
     Drained,
-    DropLots,
     EndRequests,
     EngineStarted,
     Event,
-    LoadFailed,
-    LoadProgress,
-    LotsLoaded,
-    MissesMeasured,
-    ProtectionReported,
-    PruningReported,
     SlotEffect,
     SlotEvent,
-    SwapRoutes,
-    Used,
 )
 from coeld.wire.conversations import RecallEntries
 from coeld.wire.fair_queue import NO_TICKET, Ticket
 from coeld.wire.ipc import commands, events
 from coeld.wire.ipc.backend import BackendStatus
 from coeld.wire.ipc.gpu import FAILED_STATES, GpuStatus
+from coeld.wire.ipc.node import (
+    BackendChanged,
+    DropLots,
+    KeepWaiting,
+    LoadLots,
+    LotsLoaded,
+    OpenFailed,
+    RunSelfTest,
+    SetRoutes,
+)
 from coeld.wire.requests import (
     AnswerEvent,
     Done,
@@ -258,17 +258,13 @@ class ModelClient:
         if form is LotForm.STORED:
             self.emit(LotsLoaded(tuple(lots)))
         else:
-            self._send(commands.LoadExperts(self.index, tuple(lots), form))
+            self._send(LoadLots(tuple(lots), form, slot=self.index))
 
     def perform(self, effect: SlotEffect) -> None:
         """Carry out the effects that do not concern the weights on disk."""
         match effect:
-            case DropLots(lots):
-                self._send(commands.DropExperts(self.index, lots))
-            case LoadProgress():
-                self._send(commands.KeepWaiting(self.index))
-            case SwapRoutes(table):
-                self._send(commands.SetRoutes(self.index, table))
+            case SetRoutes() | KeepWaiting() | RunSelfTest() | DropLots():
+                self._send(effect)
             case Admit(refusal):
                 self.refusal = refusal
                 self._report_if_drained()
@@ -318,40 +314,25 @@ class ModelClient:
             self._why = Starting("the engine cannot start. The log of this device says why.")
         self.open_if_there()
 
-    def handle(self, event: events.SlotReport) -> None:
+    def handle(self, event: events.SlotNews) -> None:
         match event:
-            case events.SlotOpened() | events.OpenFailed() if event.model != self.name:
+            case events.SlotOpened() | OpenFailed() if event.model != self.name:
                 pass  # it was closed meanwhile
             case events.SlotOpened():
                 self._opened(event)
-            case events.OpenFailed(failure=failure):
-                self._open_failed(failure.message)
+            case OpenFailed():
+                self._open_failed(event.failure.message)
+                self.emit(event)
             case events.ContextChanged(tokens=tokens):
                 if self.serves:
                     self.serves = self.serves[0], tokens
-            case events.BackendChanged(status=backend):
+            case BackendChanged(status=backend):
                 self._backend_changed(backend)
+                self.emit(event)
             case events.GpuChanged(status=status):
                 self._gpu_changed(status)
-            case events.ExpertsLoaded(lots=lots):
-                self.emit(LotsLoaded(lots))
-            case events.ExpertsFailed(lots=lots, why=why):
-                if lots:
-                    self.emit(LoadFailed(lots, why))
-                else:
-                    log.warning(
-                        "new graphs cannot be built, so the current ones stay in use: %s", why
-                    )
-            case events.MissRateMeasured(exponent=exponent):
-                self.emit(MissesMeasured(exponent))
-            case events.ProtectionChanged(_, lacks_kv_copies, spill_fault, offloads):
-                self.emit(ProtectionReported(lacks_kv_copies, spill_fault, offloads))
-            case events.PruningChanged(state=state):
-                self.emit(PruningReported(state))
-            case events.RequestsCounted(counts=counts):
-                self.emit(Used(counts.requests, counts.prompt_tokens, counts.tokens))
             case _:
-                assert_never(event)
+                self.emit(event)
 
     def _open_failed(self, message: str) -> None:
         self._why = NoModel(message)
@@ -359,13 +340,11 @@ class ModelClient:
         if self.open_error != self._logged_error:
             log.error("cannot open the model, and will retry: %s", self.open_error)
         self._logged_error = self.open_error
-        self.emit(LoadFailed((), self.open_error))
 
     def _backend_changed(self, backend: BackendStatus) -> None:
         if backend != self.backend:
             log.info("the back end of %s is %s", self.name, backend.describe())
         self.backend = backend
-        self.emit(BackendChosen(backend.memory_factor))
 
     def _gpu_changed(self, status: GpuStatus) -> None:
         if status.state not in (self.gpu.state, "off"):

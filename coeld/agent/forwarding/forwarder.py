@@ -39,7 +39,6 @@ from coeld.sizing.context import SHARED_TOKENS_MAX
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.kv_bits import chosen_kv_bits
 from coeld.store.image_sizes import SMALL_PIXELS
-from coeld.swarm.events import Used
 from coeld.swarm.health.attempts import (
     JUDGED_ERRORS,
     Attempts,
@@ -54,6 +53,7 @@ from coeld.swarm.node import Node
 from coeld.swarm.summary import Prediction
 from coeld.wire.deaths import ID_BITS
 from coeld.wire.health import Condition, HealthTable
+from coeld.wire.ipc.node import RequestsCounted
 from coeld.wire.ipc.stats import RequestCounts
 from coeld.wire.records import DeviceRecord
 from coeld.wire.requests import (
@@ -292,7 +292,7 @@ class Forwarder:
             self.counts.prompt_tokens += event.prompt_tokens
         elif shown and isinstance(done := shown[-1], Done):
             self.counts.tokens += done.completion_tokens - len(continuation.tokens)
-            job.client.emit(Used(1, done.prompt_tokens, done.completion_tokens))
+            job.client.emit(RequestsCounted(1, done.prompt_tokens, done.completion_tokens))
             nodes = map(NodeId, dict.fromkeys((coordinator, *done.devices)))
             names = tuple(map(self._node.perception.name_of, nodes))
             shown[-1] = replace(done, coordinator=names[0], devices=names)

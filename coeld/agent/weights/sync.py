@@ -39,9 +39,11 @@ from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotForm
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
-from coeld.swarm.events import LoadFailed, SlotEvent, StoreChecked, TableChecked
+from coeld.swarm.events import SlotEvent, StoreChecked, TableChecked
 from coeld.swarm.storage.disk import Wanted
 from coeld.wire.health import DISK_STALL_S
+from coeld.wire.ipc.failure import Failure
+from coeld.wire.ipc.node import LoadFailed, OpenFailed
 from coeld.wire.status import NextVersionStatus, WeightsStatus
 
 POLL_S: Final = 1.0
@@ -325,7 +327,7 @@ class ModelSync:
         if lasting and opened:
             self._upgrader.report_failure(opened)
         elif lasting:
-            self._emit(LoadFailed((), error))
+            self._emit(OpenFailed(self._name, Failure.of(ModelError(error))))
         if error != self._error_of(job):
             stays = f"on version {opened.version} of" if opened else "without"
             log.warning("this device stays %s %s for now: %s", stays, self._name, error)

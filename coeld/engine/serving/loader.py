@@ -1,5 +1,6 @@
 """Reads experts from disk while answers stream."""
 
+import logging
 import queue
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -10,11 +11,14 @@ from coeld.engine.serving.open_model import OpenModel
 from coeld.errors import CoeldError
 from coeld.ids import Lot
 from coeld.sizing.lot_sets import LotForm
-from coeld.wire.ipc.events import ExpertsFailed, ExpertsLoaded, MissRateMeasured, SendEvent
+from coeld.wire.ipc.events import SendEvent
+from coeld.wire.ipc.node import LoadFailed, LotsLoaded, MissRateMeasured
 
 FAILURES: Final = (CoeldError, OSError, MemoryError)
 """Opening and loading can raise these without a bug: disks and memory fill up, or data is
 damaged."""
+
+log = logging.getLogger(__name__)
 
 
 class Loader:
@@ -57,7 +61,7 @@ class Loader:
         if model is not None and (good or not bad):
             model.measure_memory()
             model.board.nudge()
-            self._send(ExpertsLoaded(self._slot, tuple(good)))
+            self._send(LotsLoaded(tuple(good), slot=self._slot))
 
     def check(self) -> frozenset[Lot]:
         """Check the kernels on all that is loaded. Return the lots that had to be dropped."""
@@ -93,7 +97,10 @@ class Loader:
             model.draft_head.trim()
 
     def _lost(self, lots: Sequence[Lot], why: str) -> None:
-        self._send(ExpertsFailed(self._slot, tuple(lots), why))
+        if lots:
+            self._send(LoadFailed(tuple(lots), why, slot=self._slot))
+        else:
+            log.warning("new graphs cannot be built, so the current ones stay in use: %s", why)
 
     def _report_misses(self, exponent: float) -> None:
-        self._send(MissRateMeasured(self._slot, exponent))
+        self._send(MissRateMeasured(exponent, slot=self._slot))

@@ -44,34 +44,30 @@ from coeld.wire.ipc.backend import BackendStatus
 from coeld.wire.ipc.commands import (
     AddRecall,
     CloseSlot,
-    DropExperts,
     HandOver,
-    KeepWaiting,
-    LoadExperts,
     OpenSlot,
     Prepare,
-    RunSelfTest,
-    SetRoutes,
     SlotCommand,
     SlotRequest,
     WatchPeer,
 )
-from coeld.wire.ipc.events import (
+from coeld.wire.ipc.events import ContextChanged, GpuChanged, SendEvent, ShareRecall, SlotOpened
+from coeld.wire.ipc.failure import Failure
+from coeld.wire.ipc.gpu import GpuStatus
+from coeld.wire.ipc.node import (
     BackendChanged,
-    ContextChanged,
-    GpuChanged,
+    CallFailed,
+    DropLots,
+    KeepWaiting,
+    LoadLots,
     OpenFailed,
-    PeerCallFailed,
     ProtectionChanged,
     PruningChanged,
     RequestsCounted,
+    RunSelfTest,
     SelfTestEnded,
-    SendEvent,
-    ShareRecall,
-    SlotOpened,
+    SetRoutes,
 )
-from coeld.wire.ipc.failure import Failure
-from coeld.wire.ipc.gpu import GpuStatus
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.ipc.stats import RequestCounts
 from coeld.wire.pruning import PruningState
@@ -117,7 +113,7 @@ class EngineSlot:
         self._reported_counts = RequestCounts()
         self._reported_gpu = GpuStatus()
         self._reported_backend: BackendStatus | None = None
-        self._reported_protection = ProtectionChanged(index, False)
+        self._reported_protection = ProtectionChanged(False, slot=index)
         self._informed: set[NodeId] = set()
         """These members have been sent all that is recalled of conversations."""
         self._share_by_s = 0.0
@@ -169,9 +165,9 @@ class EngineSlot:
             case KeepWaiting():
                 if (model := self.model) is not None:
                     model.board.progressed()
-            case LoadExperts(lots=lots, form=form):
+            case LoadLots(lots=lots, form=form):
                 self._loader.jobs.put(partial(self._loader.load, lots, form))
-            case DropExperts(lots=lots):
+            case DropLots(lots=lots):
                 self._loader.jobs.put(partial(self._loader.drop, lots))
             case AddRecall(entries=entries):
                 self._calls.put(partial(self._add_recall, entries))
@@ -280,7 +276,7 @@ class EngineSlot:
                 self._close()
             model = self._read_model(manifest)
         except FAILURES as exc:
-            self._send(OpenFailed(self._index, name, Failure.of(exc)))
+            self._send(OpenFailed(name, Failure.of(exc), slot=self._index))
             return
         self._kernels_name = services.calibration.kernels.name
         self._reported_backend = None
@@ -318,7 +314,7 @@ class EngineSlot:
                 patience_s=options.patience_s,
                 kv_bits=options.kv_cache_bits,
                 lazy_text=tokenizer_can_wait(manifest, options),
-                on_failure=lambda node, _error: self._send(PeerCallFailed(node)),
+                on_failure=lambda node, _error: self._send(CallFailed(node)),
             )
 
     def _close(self) -> None:
@@ -343,7 +339,7 @@ class EngineSlot:
         self._send(SlotOpened(self._index, manifest.name, manifest.hash, model.context.tokens))
 
     def _report_pruning(self, state: PruningState) -> None:
-        self._send(PruningChanged(self._index, state))
+        self._send(PruningChanged(state, slot=self._index))
 
     # The loader thread and the maintenance thread
 
@@ -384,20 +380,21 @@ class EngineSlot:
         before, now = self._reported_counts, copy(self.jobs.counts)
         if now != before:
             self._reported_counts = now
-            added = RequestCounts(
+            added = RequestsCounted(
                 now.requests - before.requests,
                 now.prompt_tokens - before.prompt_tokens,
                 now.tokens - before.tokens,
+                slot=self._index,
             )
-            self._send(RequestsCounted(self._index, added))
+            self._send(added)
 
     def _report_protection(self) -> None:
-        now = ProtectionChanged(self._index, False)
+        now = ProtectionChanged(False, slot=self._index)
         if model := self.model:
             protection = model.protection if self.has_requests else None
             lacks_copies = protection is not None and protection.lacks_copies
             fault, offloading = model.spill_fault, model.offloader.offloading
-            now = ProtectionChanged(self._index, lacks_copies, fault, offloading)
+            now = ProtectionChanged(lacks_copies, fault, offloading, slot=self._index)
         if now != self._reported_protection:
             self._reported_protection = now
             self._send(now)
@@ -409,4 +406,4 @@ class EngineSlot:
             self._send(GpuChanged(self._index, status))
         if (backend := model.backend) != self._reported_backend:
             self._reported_backend = backend
-            self._send(BackendChanged(self._index, backend))
+            self._send(BackendChanged(backend, slot=self._index))

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from coeld.swarm.deployment.spare import slowdown_on_standbys, slowdown_when_replanned
-from coeld.swarm.events import BeginTest, Effect, Report, SaveRelapses
+from coeld.swarm.events import Effect, Report, SaveRelapses
 from coeld.swarm.health.relapses import Relapses
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.slot import Slot
@@ -26,6 +26,7 @@ from coeld.wire.health import (
     RelapseCause,
     RelapseRecord,
 )
+from coeld.wire.ipc.node import RunSelfTest
 
 SLOWDOWN_MAX: Final = 2.0
 
@@ -95,7 +96,7 @@ class Probation:
             return []
         if ready := [each for each in slots if each.is_ready_for_test]:
             relapses.begin_test()
-            return [BeginTest(slot=min(ready, key=lambda each: each.computes_nan).index)]
+            return [RunSelfTest(slot=min(ready, key=lambda each: each.computes_nan).index)]
         has_model = any((each.name or each.placement) and not each.lacks_memory for each in slots)
         if has_model or relapses.record.is_wrong:
             return []

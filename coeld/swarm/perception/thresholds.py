@@ -14,8 +14,8 @@ from typing import Final
 from coeld.ids import NodeId
 from coeld.sizing.facts import GpuOffer, Resources
 from coeld.sizing.readings import Readings
-from coeld.swarm.events import Used
 from coeld.wire.copying import updated
+from coeld.wire.ipc.node import RequestsCounted
 from coeld.wire.records import (
     LINKS_MAX,
     MB_PER_S_MAX,
@@ -180,7 +180,7 @@ class RateMeter:
         self._rates = [0.0] * len(Rates._fields)
         self._at = 0.0
 
-    def count(self, used: Used, now: float) -> None:
+    def count(self, used: RequestsCounted, now: float) -> None:
         """Add the requests and tokens since the engine's last report."""
         fresh = used.requests, used.prompt_tokens, used.tokens
         self._rates = [

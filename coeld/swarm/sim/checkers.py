@@ -7,10 +7,11 @@ truth, `no_storm` the traffic at rest with what is necessary.
 """
 
 from coeld.sizing.lot_sets import LotForm, lot_set
-from coeld.swarm.events import Effect, LoadLots, SwapRoutes
+from coeld.swarm.events import Effect
 from coeld.swarm.perception.neighbours import NEIGHBOURS_MAX
 from coeld.swarm.sim.device import SimDevice
 from coeld.swarm.sim.world import World
+from coeld.wire.ipc.node import LoadLots, SetRoutes
 from coeld.wire.layout import covers, shares
 
 
@@ -28,7 +29,7 @@ def safety(world: World, device: SimDevice, effect: Effect) -> None:
             device.spec.budget_bytes - demand.trunk_bytes, device.spec.offload_bytes
         )
         assert demand.bytes_of(held, requantized) <= room, f"{device.id} exceeds its budget"
-    if isinstance(effect, SwapRoutes) and (layout := effect.table.layout):
+    if isinstance(effect, SetRoutes) and (layout := effect.table.layout):
         before = device.table.layout if device.table else None
         assert before is None or layout.generation >= before.generation, "the epoch went back"
         blocks = layout.blocks(effect.table.absent) or layout.primary

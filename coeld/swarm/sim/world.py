@@ -22,23 +22,20 @@ from coeld.swarm.deployment.fleet import LAN, FleetLink
 from coeld.swarm.events import (
     Connect,
     Disconnect,
-    DropLots,
     Effect,
     EngineStarted,
     Event,
     LinksMeasured,
-    LoadLots,
-    LotsLoaded,
     MessageReceived,
     NeighbourLost,
     Publish,
     ResourcesSampled,
     Send,
-    SwapRoutes,
     Tick,
 )
 from coeld.swarm.node import Node, NodeConfig
 from coeld.swarm.sim.device import SimDevice, SimNetwork, SimStalls, Spec
+from coeld.wire.ipc.node import DropLots, LoadLots, LotsLoaded, SetRoutes
 from coeld.wire.messages import Delta, Message, encode
 from coeld.wire.records import LINKS_MAX, MeasuredLink
 
@@ -241,7 +238,7 @@ class World:
                 self._load(device, effect)
             case DropLots(lots) if device.demand:
                 device.hold(lot_set(lots, device.demand.experts), LotForm.STORED)
-            case SwapRoutes(table):
+            case SetRoutes(table):
                 if table.addresses.keys() - (device.table.addresses if device.table else {}).keys():
                     self.after(PROBE_S, self.measure_links, device)
                 device.table = table

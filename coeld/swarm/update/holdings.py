@@ -18,8 +18,9 @@ from typing import Final, NamedTuple
 from coeld.ids import Lot
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotForm, LotSet, lot_set, members
-from coeld.swarm.events import DropLots, Effect, LoadLots
+from coeld.swarm.events import Effect
 from coeld.wire.health import backoff_s
+from coeld.wire.ipc.node import DropLots, LoadLots
 
 NEVER: Final = float("inf")
 BATCH_BYTES: Final = 256 << 20

@@ -1,14 +1,14 @@
 """Says what computes a model's experts on this device. Pure."""
 
-from msgspec import Struct
+from typing import Literal
 
-from coeld.settings.engine import Backend
+from msgspec import Struct
 
 
 class BackendStatus(Struct, frozen=True):
     """The engine reports this to its agent, and `/status` shows it."""
 
-    name: Backend = "native"
+    name: Literal["native", "onnxruntime"] = "native"
     provider: str = ""
     """Names ONNX Runtime's execution provider: "CPU", "WebGPU" or "CUDA"."""
     memory_factor: float = 1.0

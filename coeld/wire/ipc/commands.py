@@ -10,13 +10,12 @@ from typing import Any
 
 from msgspec import Struct
 
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.sizing.lot_sets import LotForm
+from coeld.ids import ModelHash, NodeId
 from coeld.wire.conversations import RecallEntries
 from coeld.wire.fair_queue import NO_TICKET, Ticket
-from coeld.wire.health import Finding
+from coeld.wire.ipc.node import SetHealth, SlotOrder
 from coeld.wire.requests import GenerationRequest
-from coeld.wire.routes import ChosenPath, RouteTable
+from coeld.wire.routes import ChosenPath
 
 
 class _Command(Struct, frozen=True, tag_field="op"):
@@ -34,10 +33,6 @@ class SetPaths(_Command, frozen=True, tag="paths"):
     paths: Mapping[NodeId, ChosenPath | None]
     mb_per_s: Mapping[NodeId, int]
     """Gives the bandwidth of the links that the agent has measured."""
-
-
-class SetHealth(_Command, frozen=True, tag="health"):
-    finding: Finding
 
 
 class GetStats(_Command, frozen=True, tag="stats"):
@@ -67,17 +62,6 @@ class CloseSlot(_Command, frozen=True, tag="close"):
     slot: int
 
 
-class SetRoutes(_Command, frozen=True, tag="routes"):
-    slot: int
-    table: RouteTable
-
-
-class KeepWaiting(_Command, frozen=True, tag="progress"):
-    """The swarm has loaded more of the model, so requests go on waiting for it."""
-
-    slot: int
-
-
 class WatchPeer(_Command, frozen=True, tag="watch"):
     """Be ready to ping this device. If it is overdue, ping it and the rest of the layout."""
 
@@ -92,27 +76,10 @@ class Prepare(_Command, frozen=True, tag="prepare"):
     slot: int
 
 
-class RunSelfTest(_Command, frozen=True, tag="self_test"):
-    """The engine answers with SelfTestEnded."""
-
-    slot: int
-
-
 class HandOver(_Command, frozen=True, tag="hand_over"):
     """This device stops, so the answers for other members are to continue elsewhere."""
 
     slot: int
-
-
-class LoadExperts(_Command, frozen=True, tag="load"):
-    slot: int
-    lots: tuple[Lot, ...]
-    form: LotForm
-
-
-class DropExperts(_Command, frozen=True, tag="drop"):
-    slot: int
-    lots: tuple[Lot, ...]
 
 
 class AddRecall(_Command, frozen=True, tag="recall"):
@@ -202,18 +169,7 @@ class CloseEncoder(_Command, frozen=True, tag="close_encoder"):
 
 
 SlotRequest = Generate | EmbedTexts | TokenizeText | TokenizePrompt | SpellTokens | DetokenizeText
-SlotCommand = (
-    SetRoutes
-    | KeepWaiting
-    | WatchPeer
-    | Prepare
-    | RunSelfTest
-    | HandOver
-    | LoadExperts
-    | DropExperts
-    | AddRecall
-    | SlotRequest
-)
+SlotCommand = SlotOrder | WatchPeer | Prepare | HandOver | AddRecall | SlotRequest
 EngineCommand = (
     Ping
     | SetPaths

@@ -4,16 +4,14 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from coeld.ids import Lot, ModelHash, NodeId
-from coeld.sizing.context import SpillFault
+from coeld.ids import ModelHash, NodeId
 from coeld.wire.conversations import RecallEntries
-from coeld.wire.health import Finding, StepProgress
-from coeld.wire.ipc.backend import BackendStatus
+from coeld.wire.health import StepProgress
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.ipc.gpu import GpuStatus
 from coeld.wire.ipc.kernels import Kernels
-from coeld.wire.ipc.stats import EngineStats, RequestCounts
-from coeld.wire.pruning import PruningState
+from coeld.wire.ipc.node import EngineReport, SlotReport
+from coeld.wire.ipc.stats import EngineStats
 from coeld.wire.requests import AnswerEvent, Done
 
 
@@ -54,26 +52,8 @@ class Pausing(_Event, frozen=True, tag="pausing"):
     begins: bool
 
 
-class SelfTestEnded(_Event, frozen=True, tag="self_test"):
-    passed: bool | None
-    """This is None if the test could not be run."""
-
-
-class KvMemoryChanged(_Event, frozen=True, tag="kv_memory"):
-    lacks_kv_memory: bool
-    """Memory is so short that a KV cache has no room for an ordinary prompt."""
-
-
 class KernelsMeasured(_Event, frozen=True, tag="kernels"):
     kernels: Kernels
-
-
-class PeerCallFailed(_Event, frozen=True, tag="call_failed"):
-    node: NodeId
-
-
-class HealthChanged(_Event, frozen=True, tag="health"):
-    finding: Finding
 
 
 class PeerSilent(_Event, frozen=True, tag="peer_silent"):
@@ -100,12 +80,6 @@ class SlotOpened(_Event, frozen=True, tag="opened"):
     context_tokens: int
 
 
-class OpenFailed(_Event, frozen=True, tag="failed"):
-    slot: int
-    model: str
-    failure: Failure
-
-
 class ContextChanged(_Event, frozen=True, tag="context"):
     """A new route table allows requests of this length."""
 
@@ -113,51 +87,9 @@ class ContextChanged(_Event, frozen=True, tag="context"):
     tokens: int
 
 
-class ExpertsLoaded(_Event, frozen=True, tag="loaded"):
-    slot: int
-    lots: tuple[Lot, ...]
-
-
-class ExpertsFailed(_Event, frozen=True, tag="load_failed"):
-    """These lots could not be loaded, or were lost later."""
-
-    slot: int
-    lots: tuple[Lot, ...]
-    why: str
-
-
-class MissRateMeasured(_Event, frozen=True, tag="misses"):
-    slot: int
-    exponent: float
-
-
-class ProtectionChanged(_Event, frozen=True, tag="protection"):
-    slot: int
-    lacks_kv_copies: bool
-    spill_fault: SpillFault = ""
-    offloading: bool = False
-
-
-class PruningChanged(_Event, frozen=True, tag="pruning"):
-    slot: int
-    state: PruningState
-
-
-class BackendChanged(_Event, frozen=True, tag="backend"):
-    slot: int
-    status: BackendStatus
-
-
 class GpuChanged(_Event, frozen=True, tag="gpu"):
     slot: int
     status: GpuStatus
-
-
-class RequestsCounted(_Event, frozen=True, tag="use"):
-    """The counts cover the time since the slot's last such event."""
-
-    slot: int
-    counts: RequestCounts
 
 
 # About one request
@@ -202,33 +134,18 @@ class RequestOutput(_Event, frozen=True, tag="output"):
     payload: Payload
 
 
-SlotReport = (
-    SlotOpened
-    | OpenFailed
-    | ContextChanged
-    | ExpertsLoaded
-    | ExpertsFailed
-    | MissRateMeasured
-    | ProtectionChanged
-    | PruningChanged
-    | BackendChanged
-    | GpuChanged
-    | RequestsCounted
-)
+SlotNews = SlotOpened | ContextChanged | GpuChanged | SlotReport
 EngineEvent = (
     EngineReady
     | StartFailed
     | Pong
     | Pausing
-    | SelfTestEnded
-    | KvMemoryChanged
     | EngineStats
     | KernelsMeasured
-    | PeerCallFailed
     | PeerSilent
-    | HealthChanged
     | ShareRecall
-    | SlotReport
+    | EngineReport
+    | SlotNews
     | RequestOutput
 )
 SendEvent = Callable[[EngineEvent], None]

@@ -77,14 +77,14 @@ def test_what_was_asked_is_told_once_with_cancelled_answers_as_far_as_they_came(
     _text, more = agent.answer("two", max_tokens=5)
     counted = {"requests": 0, "prompt_tokens": 0, "tokens": 0}
     while counted["requests"] < 2:
-        use = agent.hear("use")["counts"]
+        use = agent.hear("use")
         counted = {name: counted[name] + use[name] for name in counted}
     assert counted["tokens"] == done["completion_tokens"] + more["completion_tokens"]
     assert counted["prompt_tokens"] == done["prompt_tokens"] + more["prompt_tokens"]
     agent.generate("forever", max_tokens=200)
     agent.hear("token")
     agent.say("cancel", id="forever")
-    assert agent.hear("use")["counts"]["tokens"] >= 1
+    assert agent.hear("use")["tokens"] >= 1
 
 
 def test_two_engines_share_a_model_and_answer_as_one(agent, tiny, tiny_store) -> None:

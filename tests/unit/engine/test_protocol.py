@@ -15,8 +15,9 @@ from coeld.engine.serving.agent_link import AgentLink
 from coeld.errors import FrameError
 from coeld.host.json_lines import LINE_BYTES_MAX, decode_line, encode_line
 from coeld.wire.ipc.commands import Generate, Ping, TokenizePrompt, TokenizeText
-from coeld.wire.ipc.events import ExpertsFailed, Pong
+from coeld.wire.ipc.events import Pong
 from coeld.wire.ipc.link import parse_command, parse_event
+from coeld.wire.ipc.node import LoadFailed
 from coeld.wire.requests import GenerationRequest
 
 MESSAGES_MAX = 4096
@@ -50,7 +51,7 @@ def test_as_many_short_messages_as_the_api_takes_fit_into_a_line() -> None:
 
 
 def test_names_of_files_that_are_no_utf8_come_through() -> None:
-    event = ExpertsFailed(0, (), b"/st\xffore".decode(errors="surrogateescape"))
+    event = LoadFailed((), b"/st\xffore".decode(errors="surrogateescape"))
     assert parse_event(decode_line(encode_line(msgspec.to_builtins(event)))) == event
 
 

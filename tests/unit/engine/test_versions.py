@@ -17,6 +17,7 @@ from coeld.ids import NodeId
 from coeld.sizing.lot_sets import LotForm
 from coeld.store.store import Store
 from coeld.wire.ipc import commands, events
+from coeld.wire.ipc.node import LoadLots, LotsLoaded
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.requests import TextDelta
 from lab.waiting import WAIT_S
@@ -152,8 +153,8 @@ def test_the_old_model_is_out_of_memory_before_the_new_one_is_made(
     for number, manifest in enumerate((first, second, first), 1):
         link.orders.put(commands.OpenSlot(0, "tiny", manifest.hash))
         link.wait(events.SlotOpened, number)
-        link.orders.put(commands.LoadExperts(0, tuple(manifest.demand().lots()), LotForm.RESIDENT))
-        link.wait(events.ExpertsLoaded, number)
+        link.orders.put(LoadLots(tuple(manifest.demand().lots()), LotForm.RESIDENT))
+        link.wait(LotsLoaded, number)
         link.orders.put(commands.Generate(0, str(number), ask))
         link.wait(TextDelta, link.kinds.count(TextDelta) + 1)
     assert alive == [0, 0, 0]

@@ -18,9 +18,10 @@ from msgspec.structs import replace
 from coeld.errors import FrameError
 from coeld.ids import Lot, ModelHash, NodeId
 from coeld.sizing.facts import CoreShare
-from coeld.swarm.events import SwapRoutes, Tick
+from coeld.swarm.events import Tick
 from coeld.swarm.perception.flooding import MESSAGES_MAX
 from coeld.swarm.perception.members import MEMBERS_MAX
+from coeld.wire.ipc.node import SetRoutes
 from coeld.wire.messages import Beat, Delta, Message, SyncRequest, decode, encode
 from coeld.wire.records import (
     COUNTER_MAX,
@@ -282,7 +283,7 @@ def test_a_bid_that_exceeds_an_offer_is_ignored_however_cheap(victim) -> None:
     victim.meet(replace(bidder, memory_budget_bytes=DEMAND.trunk_bytes + DEMAND.lot_bytes))
     victim.pass_time(1)
     assert victim.node.status().counters["ignored_bids"] == 1
-    assert all(swap.table.layout is None for swap in of(SwapRoutes, victim.effects))
+    assert all(swap.table.layout is None for swap in of(SetRoutes, victim.effects))
 
 
 def test_a_device_with_an_unknown_model_takes_no_part_in_the_auction(victim) -> None:

@@ -10,15 +10,10 @@ from msgspec.structs import replace as changed
 from coeld.ids import Lot, NodeId
 from coeld.sizing.facts import Resources
 from coeld.swarm.events import (
-    CallFailed,
     Connect,
-    DropLots,
     Effect,
     EngineStarted,
     EngineStopped,
-    LoadFailed,
-    LoadLots,
-    LotsLoaded,
     MessageReceived,
     Moved,
     NeighbourLost,
@@ -26,9 +21,9 @@ from coeld.swarm.events import (
     Report,
     ResourcesSampled,
     Send,
-    SwapRoutes,
     Tick,
 )
+from coeld.wire.ipc.node import CallFailed, DropLots, LoadFailed, LoadLots, LotsLoaded, SetRoutes
 from coeld.wire.messages import Beat, Delta, SyncRequest
 from coeld.wire.records import MemberEntry, Status
 from tests.harness.lone_node import BIG, DEMAND, ME, PEER, THIRD, Bench, bid_of, of, peer
@@ -41,7 +36,7 @@ def bench() -> Bench:
 
 def test_one_device_with_enough_memory_loads_everything_and_routes_to_itself(bench) -> None:
     bench.loaded()
-    table = of(SwapRoutes, bench.effects)[-1].table
+    table = of(SetRoutes, bench.effects)[-1].table
     assert table.layout.primary == ((ME, 0, 2, 0, 8),)
     assert of(LoadLots, bench.effects)[0].lots == tuple(DEMAND.lots())
     assert table.addresses == {ME: ("10.0.0.1", 9000)}
@@ -52,7 +47,7 @@ def test_missing_bytes_are_told_until_a_device_with_room_appears(bench) -> None:
     bench.feed(ResourcesSampled(replace(BIG, memory_budget_bytes=8000)))
     bench.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
     effects = bench.pass_time(0.9)
-    assert all(swap.table.missing_bytes == 0 for swap in of(SwapRoutes, effects))
+    assert all(swap.table.missing_bytes == 0 for swap in of(SetRoutes, effects))
     bench.pass_time(2.0)
     assert bench.node.status().routes.missing_bytes == 5 * 1000
 
@@ -65,7 +60,7 @@ def test_missing_bytes_are_told_until_a_device_with_room_appears(bench) -> None:
 def test_a_device_without_a_model_is_a_member_that_holds_nothing(bench) -> None:
     bench.feed(ResourcesSampled(BIG), EngineStarted(None, "10.0.0.1", 9000))
     effects = bench.pass_time(3.0)
-    assert not of(LoadLots, effects) + of(SwapRoutes, effects)  # type: ignore[operator]
+    assert not of(LoadLots, effects) + of(SetRoutes, effects)  # type: ignore[operator]
     assert bench.node.status().model is None
 
 
@@ -83,7 +78,7 @@ def test_a_dead_engine_withdraws_its_lots_in_the_same_step_and_reloads_after_res
 def test_a_new_engine_is_handed_the_table_even_if_nothing_changed(bench) -> None:
     bench.loaded()
     bench.feed(EngineStarted(DEMAND, "10.0.0.1", 9000))
-    assert of(SwapRoutes, bench.pass_time(1.0))
+    assert of(SetRoutes, bench.pass_time(1.0))
 
 
 def test_what_a_device_served_in_an_earlier_life_is_void(bench) -> None:
@@ -354,7 +349,7 @@ def test_messages_that_were_only_heard_are_decided_on_by_the_next_step(bench) ->
         record = peer(Lot(0, 0), node=node)
         message = Delta("coeld", node, record.incarnation, (record,))
         bench.node.receive(MessageReceived(node, message), bench.now)
-    [swap] = of(SwapRoutes, bench.beat(PEER, 1))
+    [swap] = of(SetRoutes, bench.beat(PEER, 1))
     assert {*swap.table.addresses} == {ME, PEER, THIRD}
 
 
@@ -364,10 +359,10 @@ def test_a_winner_that_is_about_to_be_replaced_reaches_the_engine_only_if_it_can
     bench.engine()
     bench.meet(peer())
     bench.pass_time(1.0)
-    table = of(SwapRoutes, bench.effects)[-1].table
+    table = of(SetRoutes, bench.effects)[-1].table
     assert (table.layout, {*table.addresses}) == (None, {ME, PEER}), "it is to measure its links"
     bids = (bid_of(THIRD, generation=1),)
-    assert not of(SwapRoutes, bench.meet(peer(node=THIRD, bids=bids)) + bench.pass_time(0.5))
+    assert not of(SetRoutes, bench.meet(peer(node=THIRD, bids=bids)) + bench.pass_time(0.5))
     bench.meet(changed(peer(*DEMAND.lots(), node=THIRD, bids=bids), seq=2))
     bench.pass_time(0.5)
-    assert of(SwapRoutes, bench.effects)[-1].table.layout.holders == {THIRD}
+    assert of(SetRoutes, bench.effects)[-1].table.layout.holders == {THIRD}

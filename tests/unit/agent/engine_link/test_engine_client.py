@@ -17,10 +17,11 @@ from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.errors import EngineGone, NoModel
 from coeld.sizing.lot_sets import LotForm
 from coeld.store.store import Store
-from coeld.swarm.events import EngineStarted, EngineStopped, Event, LotsLoaded
+from coeld.swarm.events import EngineStarted, EngineStopped, Event
 from coeld.wire.health import DISK_STALL_S, RelapseCause
-from coeld.wire.ipc.events import OpenFailed, Pausing, Pong
+from coeld.wire.ipc.events import Pausing, Pong
 from coeld.wire.ipc.failure import Failure
+from coeld.wire.ipc.node import LotsLoaded, OpenFailed
 from coeld.wire.ipc.options import ENGINE_COMMAND
 from coeld.wire.requests import GenerationRequest, TextDelta
 from lab.waiting import until_async
@@ -74,7 +75,7 @@ def test_a_request_for_a_version_that_cannot_be_opened_learns_why(
             monkeypatch.setattr(swarm.link, "_send", lambda message: None)  # this test answers
             swarm.link.open(two_versions.manifest("tiny").hash)
             assert swarm.link.serves == ("tiny", OPTIONS.context_tokens)
-            swarm.engine._handle(OpenFailed(0, "tiny", Failure("BadChecksum", "a damaged blob")))
+            swarm.engine._handle(OpenFailed("tiny", Failure("BadChecksum", "a damaged blob")))
             with pytest.raises(NoModel, match="a damaged blob"):
                 await swarm.ask()
             assert swarm.link.serves is None

@@ -22,6 +22,7 @@ from coeld.store.store import Store
 from coeld.swarm import events
 from coeld.swarm.node import Node, NodeConfig
 from coeld.wire.ipc.events import Pong
+from coeld.wire.ipc.node import LoadLots
 from coeld.wire.requests import Done, GenerationRequest
 from coeld.wire.rollout import RolloutProgress
 from tests.harness.engine_options import FAKE, HELLO, OPTIONS
@@ -68,9 +69,9 @@ class Device:
                 self.client.assign(name)
             case events.OpenVersion(model=model):
                 self.client.open(model)
-            case events.LoadLots(lots, form):
+            case LoadLots(lots, form):
                 self.client.load(lots, form)
-            case events.SlotEffect():
+            case _ if isinstance(effect, events.SlotEffect):
                 self.client.perform(effect)
 
     async def until(self, wanted: Callable[[], object]) -> None:

@@ -14,9 +14,9 @@ from coeld.errors import DiskFull, FetchFailed
 from coeld.ids import Lot
 from coeld.store import store as store_module
 from coeld.store.store import Store
-from coeld.swarm.events import LoadFailed
 from coeld.swarm.storage.disk import Wanted
 from coeld.wire.ipc import commands, events
+from coeld.wire.ipc.node import LoadFailed
 from lab.models.importing import linked
 from lab.waiting import WAIT_S, until_async
 from tests.harness.supplied_devices import fetch_until, supplied

@@ -2,10 +2,11 @@
 
 import pytest
 
-from coeld.swarm.events import BeginTest, EngineStopped, Tick
+from coeld.swarm.events import EngineStopped, Tick
 from coeld.swarm.sim.device import Spec
 from coeld.wire.deaths import WorkItem
 from coeld.wire.health import HealthTable, RelapseCause, RelapseRecord
+from coeld.wire.ipc.node import RunSelfTest
 from lab.simulation.simulated import World
 
 DESKTOP, FAST_BOARD = Spec(10**9, 100_000), Spec(10**9, 90_000)
@@ -24,7 +25,7 @@ SLOW_BOARD, SMALL_BOARD = Spec(10**9, 1000), Spec(40_000_000, 1000)
 )
 def test_speed_is_no_reason_to_test_a_miscomputing_device_early(other, cause, is_tested) -> None:
     world, tests = World(0, [DESKTOP, other]), []
-    world.watchers.append(lambda _world, _device, effect: tests.append(type(effect) is BeginTest))
+    world.watchers.append(lambda _world, _device, effect: tests.append(type(effect) is RunSelfTest))
     world.start_all()
     world.run(10)
     desktop = world.device(0)

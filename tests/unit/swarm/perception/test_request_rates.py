@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from coeld.swarm.events import Used
 from coeld.swarm.perception.thresholds import HALF_LIFE_S, RateMeter
+from coeld.wire.ipc.node import RequestsCounted
 from coeld.wire.workload import NO_REQUESTS, Rates
 
 
@@ -22,8 +22,8 @@ class Device(RateMeter):
         return self.advertised if self.advertised != before else None
 
 
-def used(requests: int = 1, prompt_tokens: int = 0, tokens: int = 0) -> Used:
-    return Used(requests, prompt_tokens, tokens)
+def used(requests: int = 1, prompt_tokens: int = 0, tokens: int = 0) -> RequestsCounted:
+    return RequestsCounted(requests, prompt_tokens, tokens)
 
 
 def steady(meter: Device, tokens_per_min: int, minutes: int, start: float) -> list[Rates]:

@@ -17,8 +17,8 @@ from coeld.engine.parallel.ngram_lookup import RowLookup
 from coeld.engine.parallel.remote import RemoteStage
 from coeld.engine.parallel.transport import frames
 from coeld.errors import NotCovered, PeerError
-from coeld.wire.ipc.commands import SetRoutes
 from coeld.wire.ipc.link import parse_command
+from coeld.wire.ipc.node import SetRoutes
 from coeld.wire.layout import alone
 from coeld.wire.records import TABLE_PARTS_MAX
 from coeld.wire.routes import RouteTable
@@ -158,5 +158,5 @@ def test_a_batch_without_its_rows_is_refused(swarm) -> None:
 
 def test_the_holders_of_the_largest_table_reach_the_engine(model) -> None:
     routes = RouteTable(model[1].hash, None, table_parts={A: (1 << TABLE_PARTS_MAX) - 1})
-    (line,) = encode_command(command := SetRoutes(0, routes))
+    (line,) = encode_command(command := SetRoutes(routes))
     assert parse_command(json.loads(line)) == command
