@@ -6,9 +6,6 @@ whose lock an import holds for hours.
 An edit with a mistake stays in the file, so that the owner can correct it. The spare copy is used
 meanwhile. Only the daemon knows the models of other members, and passes their names as `elsewhere`.
 Once it has applied an edit, the file has a checksum again, and every reader accepts it.
-
-Version 0.4.0 drops all fallbacks when it writes the file. So `fallbacks.json` repeats the entries
-that have some, and restores them to those that are otherwise unchanged.
 """
 
 import fcntl
@@ -123,6 +120,8 @@ def read_aliases(store: Store) -> Aliases:
 
 
 def _restored(store: Store, entries: Aliases) -> Aliases:
+    """Add the fallbacks that only a `fallbacks.json` of 0.5.0 or 0.6.0 still has, after a rollback
+    to 0.4.0. The next write completes this migration, and deletes that file."""
     try:
         copies = parse(state_files.read(store.root / FALLBACKS_FILE, parse))
     except (OSError, ValueError):
@@ -160,9 +159,7 @@ def yield_to_swarm(
 
 def _write(store: Store, entries: Aliases) -> None:
     state_files.write(store.root / FILE, msgspec.json.encode(_Stored(entries)), 0o644)
-    if copies := tuple(each for each in entries if each.defaults.fallbacks):
-        state_files.write(store.root / FALLBACKS_FILE, msgspec.json.encode(_Stored(copies)), 0o644)
-    elif (store.root / FALLBACKS_FILE).exists():
+    if (store.root / FALLBACKS_FILE).exists():
         state_files.remove(store.root / FALLBACKS_FILE)
 
 

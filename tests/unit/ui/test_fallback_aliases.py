@@ -1,20 +1,17 @@
 """`coeld model cp --fallback`, and what it stores."""
 
-import subprocess
-import sys
 from pathlib import Path
 
 import msgspec
 import pytest
 
 from coeld import state_files
-from coeld.agent.shared_state.alias_file import read_aliases
+from coeld.agent.shared_state.alias_file import parse, read_aliases
 from coeld.store.store import Store
 from coeld.swarm.table.aliases import defaults_of, with_fallbacks
 from coeld.ui.cli import main
 from lab.models.importing import linked
 from lab.models.tiny_encoders import write_encoder
-from tests.harness.releases import source_of
 
 HOUSE = {"house": ("large", "medium", "tiny")}
 
@@ -68,20 +65,15 @@ def test_mistakes_change_nothing(
 
 
 @pytest.mark.parametrize(("ticket", "kept"), [(3, HOUSE), (5, {})])
-def test_fallbacks_return_unless_an_older_release_has_changed_that_alias(
+def test_stored_fallbacks_are_migrated_unless_an_older_release_has_changed_that_alias(
     store: Store, ticket: int, kept: dict
 ) -> None:
+    old_file = store.root / "fallbacks.json"
+    assert not old_file.exists()
+    state_files.write(old_file, state_files.read(store.root / "aliases.json", parse))
     rows = b'["ada",4,"tiny",{},""],["house",%d,"large",{"seed":2},""]' % ticket
     state_files.write(store.root / "aliases.json", b'{"aliases":[%s],"version":2}' % rows)
     assert with_fallbacks(read_aliases(store)) == kept
-
-
-@pytest.mark.slow
-def test_a_rollback_serves_the_first_target_and_loses_nothing(store: Store) -> None:
-    def older(words: str) -> str:
-        command = sys.executable, "-m", "coeld", "model", *words.split(), "--store", store.root
-        return subprocess.check_output(command, cwd=source_of("6859a38e"), text=True)
-
-    assert older("cp house ada").startswith("ada is now a second name for large\n")
-    assert b"medium" not in (store.root / "aliases.json").read_bytes()
-    assert with_fallbacks(read_aliases(store)) == HOUSE
+    assert model(store, "cp tiny other") == 0
+    assert not old_file.exists()
+    assert with_fallbacks(read_aliases(store)) == kept
