@@ -94,15 +94,6 @@ class LossModel(NamedTuple):
         speed = 0 if None in rooms.values() else 1e9 / sum(survivors.token(route, self.asker))
         # A replay is one batch, whose weights are counted already.
         replaying = survivors if speed and tokens - kept > uncopied else CostModel(fleet)
-        smaller = {n: replace(fleet.devices[n], memory_bytes=rooms[n] or 0) for n in after}
-        # The cost model would count requantized lots in their stored size.
-        offloading = not self.layout.requantized
-        survivors = CostModel(
-            replace(fleet, devices={**fleet.devices, **smaller}), offloading, tokens
-        )
-        speed = 0 if None in rooms.values() else 1e9 / sum(survivors.token(route, self.asker))
-        # A replay is one batch, whose weights are counted already.
-        replaying = survivors if speed and tokens - kept > uncopied else CostModel(fleet)
         before = CostModel(fleet, self.layout.offloading, tokens)
         speed_before = 1e9 / sum(before.token(stages(self.layout.primary), self.asker))
         return LossCost(
