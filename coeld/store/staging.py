@@ -21,8 +21,6 @@ from coeld.store.store import (
     disk_errors,
 )
 
-UNNAMED: Final = "unnamed"
-"""This name stands for the interrupted imports of older versions, which recorded none."""
 PROGRESS: Final = "progress"
 """An import locks this file while it runs, and keeps in it how far it is, in thousandths."""
 
@@ -132,12 +130,7 @@ def running_imports(store: Store) -> dict[str, float | None]:
 
 def unfinished(store: Store) -> dict[str, int]:
     """Returns the bytes of each unfinished import, by model name."""
-    found = {path.stem: Staging(store, path.stem).staged_bytes() for path in store.imports()}
-    if _unnamed_files(store):
-        with suppress(BadModelFile):
-            blobs = (store.root / "blobs" / name for name in store.unused_blobs())
-            found.setdefault(UNNAMED, sum(map(tree_bytes, (*blobs, *_unnamed_files(store)))))
-    return found
+    return {path.stem: Staging(store, path.stem).staged_bytes() for path in store.imports()}
 
 
 def remove_unfinished(store: Store, name: str) -> None:
@@ -147,14 +140,4 @@ def remove_unfinished(store: Store, name: str) -> None:
             f"{store.root} has no unfinished import {name!r}: see `coeld model list`."
         )
     with store.lock():
-        staging = Staging(store, name)
-        if staging.partial.exists():
-            staging.discard()
-        else:
-            store.delete(store.unused_blobs())
-            for path in _unnamed_files(store):
-                path.unlink()
-
-
-def _unnamed_files(store: Store) -> list[Path]:
-    return [*store.partial.glob("*.journal"), *store.partial.glob("*.whl")]
+        Staging(store, name).discard()

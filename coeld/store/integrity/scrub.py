@@ -19,7 +19,6 @@ from coeld.store.checksums import PIECE_BYTES
 from coeld.store.damage import AnyManifest, files_of
 from coeld.store.encoders import Encoders
 from coeld.store.shape import BlobRef
-from coeld.store.staging import UNNAMED, unfinished
 from coeld.store.store import Store
 
 
@@ -77,7 +76,7 @@ def abandoned_transfers(store: Store) -> list[Path]:
 
 def unused_weights(store: Store) -> list[Path]:
     """Returns the files of no model and no unfinished import. Raises ModelError, OSError."""
-    blobs = () if not store.blob_names() or UNNAMED in unfinished(store) else store.unused_blobs()
+    blobs = store.unused_blobs() if store.blob_names() else ()
     paths = [store.root / "blobs" / name for name in blobs if re.fullmatch("[0-9a-f]{64}", name)]
     return paths + Encoders(store).abandoned_folders()
 

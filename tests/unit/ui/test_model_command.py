@@ -13,6 +13,7 @@ from coeld.errors import BadRequest, ModelError, UnknownModel
 from coeld.importing.sources.catalogue import catalogue, lookup
 from coeld.importing.sources.names import name_after
 from coeld.planning.fleet import read_fleet
+from coeld.store.integrity.scrub import unused_weights
 from coeld.store.shape import matrix_form
 from coeld.store.staging import unfinished
 from coeld.store.store import Store
@@ -253,14 +254,13 @@ def test_removing_a_model_to_make_room_keeps_an_unfinished_import(
     assert unfinished(Store(place)) == before != {}
 
 
-def test_remains_of_an_older_version_can_be_removed(place: Path) -> None:
+def test_remains_of_an_import_without_a_name_count_as_unused(place: Path) -> None:
     store = Store(place)
     with store.lock():
         store.put(b"weights")
         (store.partial / "0123.journal").write_text("[]")
-    assert unfinished(store) == {"unnamed": 9}
-    run("rm", "unnamed")
-    assert store.used_bytes() == 0
+    assert unfinished(store) == {}
+    assert [path.read_bytes() for path in unused_weights(store)] == [b"weights"]
 
 
 def test_the_configured_store_is_used(
