@@ -101,7 +101,7 @@ def confirm_downgrade(hosts: Sequence[Host], version: str, yes: bool) -> None:
     print(
         f"Warning: coeld {version} is a downgrade ({', '.join(newer)}).\n"
         "An older version may refuse newer models and aliases, and drop state that it does not "
-        "know. With version 0.1.0, the API keys that members share stop working and may be lost."
+        "know."
     )
     if not confirm("Downgrade?", yes):
         raise DeployError("The downgrade was not confirmed.")

@@ -78,7 +78,7 @@ READ_PROTOCOLS = """
 import coeld
 from coeld.engine.parallel.transport import frames
 from coeld.wire import records
-print(coeld.__version__, records.VERSION, frames.VERSION, frames.NUMERICS)
+print(coeld.__version__, records.VERSION, frames.VERSION, frames.NUMERICS, records.LEVEL)
 """
 
 
@@ -197,8 +197,8 @@ def service_programs() -> list[Path]:
 
 
 def protocols(python: Path, version: str) -> list[int] | None:
-    """Return the versions of an installation's gossip, engine protocol and numerics. They are
-    unknown for early releases, and if `version` is no longer the one that is installed there."""
+    """Return the versions of an installation's gossip, engine protocol and numerics, and its
+    level. They are unknown before 0.6.0, and if `version` is no longer installed there."""
     try:
         installed, *numbers = run(python, "-I", "-c", READ_PROTOCOLS).split()
         return [*map(int, numbers)] if installed == version else None

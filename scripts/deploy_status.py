@@ -1,7 +1,7 @@
 """Decides from the hosts' reports when a rolling upgrade may restart a host, and when it is back.
 
-A report is the result of the step `report` in deploy_host.py. Either release may be 0.5.0, so this
-file reads only the fields of /status and /auction that 0.5.0 has. It does no I/O.
+A report is the result of the step `report` in deploy_host.py. Either release may be 0.6.0, so this
+file reads only the fields of /status and /auction that 0.6.0 has. It does no I/O.
 """
 
 from __future__ import annotations

@@ -17,9 +17,8 @@ import deploy_status as status
 from deploy_ssh import DeployError, Host, confirm, names, on_all, wait_for
 from deploy_status import Report
 
-BASELINE_GOSSIP = 17
-"""This is the gossip version of 0.5.0. Older releases do not report enough to be restarted in
-turn."""
+LEVEL_MIN = 1
+"""Releases from this level on work together if their protocols are equal, whatever their levels."""
 RESTORED = "The upgrade failed. All run their previous version again."
 RESTORED_BUT_FAILING = "The previous version is back, but fails too. Run `sudo coeld doctor`."
 NOT_RESTORED = "Going back failed too. Repeat this command."
@@ -71,8 +70,8 @@ def _failures(hosts: Sequence[Host], check: Callable[[Host], str], timeout_s: fl
 
 
 def _are_compatible(hosts: Sequence[Host]) -> bool:
-    first, *others = (each for host in hosts for each in host.staged["protocols"])
-    return bool(first) and first[0] >= BASELINE_GOSSIP and all(each == first for each in others)
+    found = [each for host in hosts for each in host.staged["protocols"]]
+    return all(each and each[:-1] == found[0][:-1] and each[-1] >= LEVEL_MIN for each in found)
 
 
 def _why_together(hosts: Sequence[Host], options: argparse.Namespace) -> str:

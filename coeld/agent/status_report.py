@@ -29,6 +29,7 @@ from coeld.wire.status import (
     HealthStatus,
     LinkStatus,
     SoftwareVersions,
+    Verdict,
 )
 
 
@@ -76,6 +77,7 @@ class StatusReporter:
             shared_name=parts.mdns.status() if parts.mdns else None,
             bus=structs.replace(parts.bus.status(), inbox_dropped=device.dropped_messages),
             agent=self._agent(shown),
+            verdict=Verdict("starting", ""),  # it is decided below, from the other sections
         )
         parts.members.hide_former_members(status)
         status.devices = describe_devices(status)

@@ -11,15 +11,12 @@ from coeld.wire.demand import Counter
 from coeld.wire.device_names import is_plain
 from coeld.wire.records import VERSION, Name, Node
 
-JSON_START: Final = b'{"v":'
-"""Every message up to version 3 began with these bytes."""
-JSON_VERSION: Final = 3
 BUILD: Final = re.compile(r"\d+\.\d+\.\d+(\.post\d+)?(\+[\w.]+)?", re.ASCII)
 BUILD_CHARS_MAX: Final = 64
 
 
 class ForeignSender(NamedTuple):
-    """Describes a device that speaks another version of this protocol."""
+    """Describes a device whose release cannot work with this one."""
 
     version: int
     name: str
@@ -29,10 +26,6 @@ class ForeignSender(NamedTuple):
 
 def foreign_sender(data: bytes, node: str) -> ForeignSender | None:
     """Describe the sender, `node`, if the message has another version. Raises FrameError."""
-    if data.startswith(JSON_START):
-        pattern = rb'"node":"%s","inc":\d+,"seq":\d+,"name":"([ -!#-\[\]-~]{1,64})"'
-        found = re.search(pattern % node.encode(), data)
-        return ForeignSender(JSON_VERSION, found[1].decode() if found else "")
     if not data or data[0] == VERSION:
         return None
     try:
@@ -58,7 +51,7 @@ def _build_in(record: Raw) -> str:
 
 
 class _MessageHead(Struct, array_like=True):
-    """Messages of all binary versions begin with these fields."""
+    """Messages of all versions begin with these fields."""
 
     kind: int
     swarm: Name
@@ -68,7 +61,7 @@ class _MessageHead(Struct, array_like=True):
 
 
 class _RecordHead(Struct, array_like=True):
-    """Records of all binary versions begin with these fields."""
+    """Records of all versions begin with these fields."""
 
     origin: Node
     incarnation: Counter

@@ -44,10 +44,11 @@ from coeld.wire.rollout import NO_VERSIONS, Versions
 from coeld.wire.workload import NO_REQUESTS, MeasuredDecode, PeriodTotals, Rates, WorkloadSummary
 
 VERSION: Final = 17
-"""Every release since 0.5.0 speaks this version, and devices that speak it work together."""
+"""Devices work together if they speak this version, and have at least LEVEL_MIN."""
 LEVEL: Final = 1
-"""Counts the compatible changes of behaviour that other members must know of. 0.5.0 has level 0.
-From level 1, a device takes part in rounds of up to 64 devices, and prices layouts for them."""
+"""Counts the compatible changes of behaviour that other members must know of."""
+LEVEL_MIN: Final = 1
+"""A member below this level prices layouts differently, and would keep opening rounds."""
 
 LAYOUT_BYTES_MAX: Final = 8192
 """This bounds one compressed layout."""
@@ -315,9 +316,9 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     requests_per_stage: bool = False
     """Its `requests_max` applies to each stage of a route, because the owner has set no limit."""
     store_format_max: Counter = 9
-    """It reads the store formats up to this one. The default describes 0.5.0."""
+    """It reads the store formats up to this one."""
     readings: Readings = NO_READINGS
-    """A further measured number belongs in here. 0.5.0 reports none."""
+    """A further measured number belongs in here."""
 
     def can_read(self, model: Installed) -> bool:
         return model.store_format <= self.store_format_max

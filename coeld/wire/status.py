@@ -4,7 +4,7 @@ Field names are published, so they never change. A new field needs a default: af
 commands read the status of a daemon that still runs the older release. Unknown keys are ignored.
 """
 
-from typing import Any, Final, Literal
+from typing import Any, Literal
 
 import msgspec
 from msgspec import Struct, field
@@ -46,12 +46,6 @@ class Verdict(Struct, frozen=True):
     def remedy(self) -> str:
         """Return the advice and its command as one line."""
         return f"{self.advice} {self.command}".strip()
-
-
-OLDER_DAEMON: Final = Verdict(
-    "degraded", "The daemon runs an older version of coeld than this command.", "Restart it."
-)
-"""This stands in for the verdict of a release that sends none."""
 
 
 class Check(Struct, frozen=True):
@@ -181,7 +175,7 @@ class EngineStatus(Struct, kw_only=True):
     restarts: int
     context_tokens: int
     kernels: KernelTable
-    backend: BackendStatus | None = None
+    backend: BackendStatus
     gpu: GpuStatus | None = None
     links: list[LinkStatus]
     token: TokenTimeStatus | None
@@ -253,7 +247,7 @@ class DaemonStatus(Struct, kw_only=True):
     versions: SoftwareVersions
     node: NodeStatus
     devices: list[DeviceStatus] = []
-    """Commands derive this anew from the other sections, because older daemons lack it."""
+    """This is derived from the other sections, like the verdict."""
     models: list[ModelStatus] = []
     fallbacks: list[FallbackStatus] = []
     installs: list[InstallStatus] = []
@@ -268,7 +262,7 @@ class DaemonStatus(Struct, kw_only=True):
     shared_name: SharedNameStatus | None = None
     bus: BusStatus
     agent: AgentStatus
-    verdict: Verdict = OLDER_DAEMON
+    verdict: Verdict
     api: dict[str, int] = {}
     """Counts the requests, in all and by outcome."""
     advice: list[Check] = []
@@ -286,7 +280,7 @@ class DaemonStatus(Struct, kw_only=True):
 
     @staticmethod
     def from_json(value: dict[str, Any]) -> "DaemonStatus":
-        """Invert `to_json`, also that of an older release. Raises FrameError."""
+        """Invert `to_json`. Raises FrameError."""
         engine = value.get("engine")
         if isinstance(engine, dict) and not engine.get("stats"):
             value = value | {"engine": engine | {"stats": None}}

@@ -10,7 +10,7 @@ KERNEL_TOOLS = f"{ARM} qemu-user libsimde-dev"
 CONTAINERS = "podman runc mmdebstrap iproute2"
 VIRTUAL_PI = "mmdebstrap qemu-system-arm kmod cpio e2fsprogs openssh-client iproute2"
 TEST_TOOLS = "mosquitto chromium libssl-dev libvulkan1 curl iproute2 nftables openssl systemd"
-OLD_RELEASES = "7b8aab6e", "6859a38e", "2bc6aa98", "afa80b9", "cb53671a", "16011ae2"
+OLD_RELEASES = "2f6dc1c5", "7b8aab6e", "16011ae2"
 OWN_STEPS = (
     *("api", "broker", "clients", "promises", "fuzz"),
     *("faults", "netlab", "installed", "native", "sim"),

@@ -18,7 +18,7 @@ from coeld.errors import StartError
 from coeld.ids import NodeId
 from coeld.swarm.events import MessageReceived
 from coeld.wire.messages import MESSAGE_BYTES_MAX, Delta, encode
-from coeld.wire.records import VERSION, DeviceRecord
+from coeld.wire.records import LEVEL, LEVEL_MIN, VERSION, DeviceRecord
 from coeld.wire.status_network import IncompatibleDevice
 from lab.sizes import sized
 from lab.waiting import until_async
@@ -59,33 +59,28 @@ def test_two_devices_hear_each_other_although_only_one_knows_the_other() -> None
     asyncio.run(scenario())
 
 
-OLDER = (
-    b'{"v":3,"kind":3,"swarm":"test","from":"%s","inc":1,"seq":1,"beat":1,"view":"%s"}',
-    b'{"v":3,"kind":2,"swarm":"test","from":"%s","inc":1,"records":[{"node":"%s","inc":1,"seq":1,'
-    b'"name":"kitchen pi","mqtt":["",0],"budget":0,"load":0,"speed":0,"epoch":0,"routes":""}]}',
-)
-
-
-def test_a_device_that_speaks_an_older_version_is_named_and_not_understood(
-    caplog: pytest.LogCaptureFixture,
+@pytest.mark.parametrize(("version", "level"), [(VERSION - 1, LEVEL), (VERSION, LEVEL_MIN - 1)])
+def test_a_device_with_an_older_version_or_level_is_named_and_not_understood(
+    caplog: pytest.LogCaptureFixture, version: int, level: int
 ) -> None:
     async def scenario() -> None:
         async with Station(1).on_air() as one, Station(3).on_air() as old:
             seeds = (("127.0.0.1", one.bus.port), ("127.0.0.1", old.bus.port))
             async with Station(2, seeds=seeds).on_air() as two:
                 await linked(one, two)
-                node, topic = old.node.encode(), old.bus._topics.everybody(old.node)
-                named = IncompatibleDevice(old.node, "kitchen pi", "127.0.0.1", 3)
+                topic = old.bus._topics.everybody(old.node)
+                record = DeviceRecord(old.node, 1, 1, "kitchen pi", level=level)
+                delta = encode(Delta("test", old.node, 1, (record,)))
+                named = IncompatibleDevice(old.node, "kitchen pi", "127.0.0.1", version)
                 while two.bus.status().older != [named]:
-                    for message in OLDER:
-                        await old.bus._post(topic, message % (node, node))
+                    await old.bus._post(topic, bytes((version,)) + delta[1:])
                     await asyncio.sleep(0.02)
                 assert two.messages(old) == 0
                 assert two.bus.status().malformed == {}
 
     asyncio.run(scenario())
     reported = [record.getMessage() for record in caplog.records if "older" in record.getMessage()]
-    assert reported == ["0000000000000003 at 127.0.0.1 speaks an older version of coeld: update it"]
+    assert reported == ["kitchen pi at 127.0.0.1 speaks an older version of coeld: update it"]
 
 
 def test_a_device_that_speaks_a_newer_version_is_listed_until_both_speak_the_same(

@@ -13,7 +13,7 @@ from coeld.settings.config import parse
 from coeld.settings.network import split_address
 from coeld.settings.toml_text import Override
 from coeld.wire.messages import Delta, decode, encode
-from coeld.wire.records import DeviceRecord
+from coeld.wire.records import LEVEL, DeviceRecord
 from tests.fakes.bus import WAIT_S, Station
 from tests.harness.swarm_status import judged, member, swarm
 
@@ -65,7 +65,7 @@ def test_an_address_is_refused_here_or_accepted_by_the_others(host: str) -> None
 
 def test_a_device_is_named_until_its_record_is_accepted() -> None:
     async def tell(one: Station, two: Station, name: str, is_ignored: bool) -> None:
-        delta = Delta("test", one.node, 1, (DeviceRecord(one.node, 1, 1, name),))
+        delta = Delta("test", one.node, 1, (DeviceRecord(one.node, 1, 1, name, level=LEVEL),))
         async with asyncio.timeout(WAIT_S):
             while (one.node in two.bus.status().ignored) != is_ignored:
                 await one.bus.send(two.node, delta)

@@ -1,14 +1,11 @@
-"""Builds the baseline, and records its protocol unless the record exists."""
+"""Builds the baseline, and replaces the record of its protocol."""
 
-import sys
+import shutil
 
 from tests.compatibility.record import FOLDER, record_from
 from tests.harness.releases import BASELINE, source_of
 
-if FOLDER.exists():
-    sys.exit(
-        f"{FOLDER} exists, and is never changed: members on that release will not change either. "
-        "If a test fails, make the change compatible, as CONTRIBUTING.md describes."
-    )
-record_from(source_of(BASELINE), FOLDER)
+source = source_of(BASELINE)
+shutil.rmtree(FOLDER, ignore_errors=True)
+record_from(source, FOLDER)
 print(f"Recorded {BASELINE} in {FOLDER}.")

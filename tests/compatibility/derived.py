@@ -1,6 +1,6 @@
 """Computes what all members must derive alike, from inputs in the form that devices exchange.
 
-The recorder imports this file with the baseline's package, and the tests import it with today's.
+The record comes from the baseline's own copy of this file, so keep the names of the results.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,6 @@
 """Lists the types and constants that cross between devices.
 
-The recorder imports this file with the baseline's package, and the tests import it with today's. If
-a type moves to another module, import it from either place.
+The record comes from the baseline's own copy of this file, so keep the names of the entries.
 """
 
 from pathlib import Path
@@ -25,14 +24,9 @@ from coeld.store.manifest import FORMATS, Manifest
 from coeld.store.store import Store
 from coeld.trust import credentials, handshake, join_token
 from coeld.trust.swarm_key import SwarmKey
-from coeld.wire import health, layout, records
+from coeld.wire import health, layout, messages
 from coeld.wire.shared_table import TABLE_BYTES_MAX, SharedTable, TableMessage
 from tests.compatibility.outline import Growth, Outline, outline
-
-try:
-    from coeld.wire import messages
-except ImportError:  # the baseline
-    messages = records
 
 TYPES = {
     "gossip": messages.Message,

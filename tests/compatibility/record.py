@@ -1,8 +1,7 @@
-"""Reads and writes the record of the baseline, the oldest release that today's must work with."""
+"""Reads and writes the record of the baseline, the previous release."""
 
 import json
 import lzma
-import os
 import subprocess
 import sys
 from functools import cache
@@ -20,10 +19,9 @@ def read(part: str, folder: Path = FOLDER) -> Any:
 
 
 def record_from(source: Path, folder: Path) -> None:
-    """Write the record of the release in `source` to a new folder."""
-    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
+    """Let the release in `source` write its record to a new folder, with its own recorder."""
     command = sys.executable, "-m", "tests.compatibility.record", folder
-    subprocess.run(command, cwd=source, env=environment, check=True)
+    subprocess.run(command, cwd=source, check=True)
 
 
 def _write(folder: Path) -> None:

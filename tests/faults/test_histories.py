@@ -8,12 +8,10 @@ import pytest
 from lab.daemons.agents import ROOT
 from lab.sizes import sized
 from tests.harness.histories.model import generate, parse
-from tests.harness.histories.runner import HistoryFailed, run
-from tests.harness.releases import PREVIOUS, source_of
+from tests.harness.histories.runner import run
+from tests.harness.releases import BASELINE, source_of
 
 pytestmark = pytest.mark.swarm
-FAULTY = "cb53671a"
-"""This release has the KNOWN_FAULTS."""
 PAIR = "start a; start b; join b a"
 SHORT = """
     start a; start b; alias a x p1; alias b x p2; alias_rm b x; alias b y p3; join b a
@@ -34,13 +32,6 @@ FORWARDING = f"""
     ask_during a power_cut b; ask_during c stop a; start a; start b; ask_during b upgrade b
     ask_during a remove a c; ask_during a remove a b
 """
-KNOWN_FAULTS = {
-    "accepts the revoked key k1": f"{PAIR}; key_add b k1 owner; remove a b",
-    "weight files of tiny": "start a; damage a tiny missing; scrub a",
-    "accepts the revoked key k2": f"{PAIR}; key_add a k2 ask; broken_upgrade a; key_remove a k2"
-    "; rollback a",
-    "alias x as gone": "start a; start b; alias a x p1; alias b x p2; alias_rm b x; join b a",
-}
 
 
 def test_a_short_history(tmp_path: Path) -> None:
@@ -69,12 +60,4 @@ def test_a_local_owner_key_ends_when_its_device_returns(tmp_path: Path, absence:
 
 @pytest.mark.slow
 def test_a_rollback_to_the_previous_release_and_an_upgrade(tmp_path: Path) -> None:
-    run(parse(ACROSS_RELEASES), tmp_path, [source_of(PREVIOUS), ROOT])
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("finding", KNOWN_FAULTS)
-@pytest.mark.full
-def test_the_checks_find_the_known_faults(tmp_path: Path, finding: str) -> None:
-    with pytest.raises(HistoryFailed, match=finding):
-        run(parse(KNOWN_FAULTS[finding]), tmp_path, [source_of(FAULTY)])
+    run(parse(ACROSS_RELEASES), tmp_path, [source_of(BASELINE), ROOT])

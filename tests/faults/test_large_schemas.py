@@ -5,12 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from coeld.host.pause import Pause
 from lab.daemons import driver
 from lab.daemons.driver import GRANITE, Device
 from lab.daemons.group import Chat
 from tests.harness.large_constraints import SHAPES, chain, request_fields
-from tests.harness.mixed_releases import ReleaseDevice, baseline
 
 pytestmark = [pytest.mark.slow, pytest.mark.swarm, pytest.mark.model]
 QUESTION = {"messages": [{"role": "user", "content": "Hi"}], "max_tokens": 4, "temperature": 0}
@@ -22,7 +20,7 @@ FATAL = (
     request_fields("required", 50_000),
     {"tools": [TOOL]},
 )
-"""On 0.5.0, such formats overflow the engine's stack."""
+"""Without the limits, such formats overflow the engine's stack."""
 TOO_LARGE = {"doubling", "one of the properties", "branches", "enum", "alternatives"}
 """At coeld's limits, these are past llguidance's own."""
 
@@ -73,24 +71,3 @@ def test_a_chat_with_granite_is_unchanged_beside_deep_and_wide_schemas(granite_s
         assert set(chatting.result()) == {expected}
         after = device.status()["engine"]
         assert (after["pid"], after["restarts"]) == (engine["pid"], 0)
-
-
-@pytest.mark.parametrize("older", ["entry", "coordinator"])
-def test_one_upgraded_member_protects_the_engine(real_store, tmp_path, older: str) -> None:
-    """The entry is paused, so it forwards every request."""
-    budget_mb = round(2 * real_store.manifest(driver.MODEL).weights_bytes / 1e6)
-    options = {"kind": ReleaseDevice, "key": driver.new_key()}
-    with driver.configured(tmp_path, [budget_mb] * 2, **options) as devices:
-        coordinator, entry = devices
-        (entry if older == "entry" else coordinator).release = baseline()
-        Pause(entry.state).begin(None)
-        driver.start([coordinator])
-        entry.start()
-        driver.drain(devices)
-        for fields in FATAL:
-            check_refused(entry, fields)
-        for shape in "chain", "chain of unions", "Lark chain", "required":
-            status, reply = ask(entry, request_fields(shape, SHAPES[shape][2]))
-            assert status == 200, f"{shape}: {reply}"
-            assert reply["usage"]["x_coeld"]["coordinator"] == coordinator.name
-        assert [each.status()["engine"]["restarts"] for each in devices] == [0, 0]

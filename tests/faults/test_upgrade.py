@@ -13,7 +13,7 @@ from lab.daemons import driver
 from lab.daemons.agents import DAEMON, ROOT
 from lab.daemons.driver import GRANITE, Device
 from lab.daemons.group import Chat
-from tests.harness.releases import PREVIOUS, source_of
+from tests.harness.releases import BASELINE, source_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.swarm]
 QUESTION = "What is the capital of France?"
@@ -41,7 +41,7 @@ def answers(devices: list[Device]) -> dict[str, str]:
 
 
 def test_granite_answers_after_an_upgrade_and_after_a_rollback(granite_store, tmp_path) -> None:
-    old, store = source_of(PREVIOUS), Store(tmp_path / "store")
+    old, store = source_of(BASELINE), Store(tmp_path / "store")
     coeld(old, "model", "add", GRANITE, "--store", store.root)
     coeld(old, "model", "cp", GRANITE, "house", "--store", store.root)
     budgets, settings = [driver.budget_mb(2, GRANITE)] * 2, {"network": {"host": "localhost"}}

@@ -1,10 +1,7 @@
-"""A device of the previous release is named with the remedy, and is given no experts."""
+"""A device of an incompatible release is named with the remedy, and is given no experts."""
 
 import math
-import os
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,30 +13,13 @@ from coeld.importing.importer import Precision
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.wire.records import VERSION
-from lab.daemons.agents import ROOT, Daemon, serving
-from lab.models.importing import import_file
+from lab.daemons.agents import ROOT, Daemon, alive, serving
+from lab.models.importing import import_file, linked
 from lab.models.tiny_hybrids import write_hybrid
-from tests.harness.releases import PREVIOUS, SOURCES, source_of
-
-BEFORE = "afa80b9"
-"""This early release cannot name a peer of another version."""
+from tests.harness.releases import BASELINE, INCOMPATIBLE, SOURCES, source_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.swarm]
 ASKED = {"prompt": "One two three", "temperature": 0, "max_tokens": 24}
-
-
-@pytest.fixture(scope="module")
-def before() -> Path:
-    return source_of(BEFORE)
-
-
-@pytest.fixture
-def store(before: Path, tiny_gguf: Path, tmp_path: Path) -> Store:
-    """As the previous release writes it."""
-    add = "model", "add", str(tiny_gguf), "--name", "tiny"
-    environment = os.environ | {"COELD_STORE": str(tmp_path / "store")}
-    subprocess.run([sys.executable, "-m", "coeld", *add], cwd=before, env=environment, check=True)
-    return Store(tmp_path / "store")
 
 
 @contextmanager
@@ -67,22 +47,37 @@ def swarm(folder: Path, store: Store, folders: dict[str, Path], **memory: Any) -
 
 
 @pytest.mark.parametrize("first", ["old", "new"])
-def test_a_device_of_the_previous_release_is_named_and_not_used(
-    first: str, before: Path, store: Store, tmp_path: Path
+def test_a_member_below_the_lowest_level_is_named_and_not_used_until_its_upgrade(
+    first: str, tiny_store: Store, tmp_path: Path
 ) -> None:
-    folders = {"old": before, "new": ROOT}
+    store = linked(tiny_store, tmp_path / "store")
+    folders = {"old": source_of(INCOMPATIBLE), "new": ROOT, "third": ROOT}
     order = {name: folders[name] for name in sorted(folders, key=lambda name: name != first)}
     with swarm(tmp_path, store, order) as devices:
-        old, new = devices if first == "old" else reversed(devices)
-        node = old.wait(serving)["node"]["me"]
-        status = new.wait(lambda status: serving(status) and status["bus"]["older"])
-        assert [one["node"] for one in status["bus"]["older"]] == [node]
-        assert node not in status["node"]["owners"]
-        assert "speaks an older version of coeld: update it" in new.log
-        old.wait(lambda status: status["bus"]["malformed"])
-        assert "update the older device" in old.log
-        for device in devices:
-            assert device.request("POST", "/v1/completions", ASKED)[0] == 200
+        old, *others = sorted(devices, key=lambda device: device.folder.name != "old")
+        node = old.wait()["node"]["me"]
+
+        def is_apart(status: dict[str, Any]) -> bool:
+            states = {one["node"]: one["state"] for one in status["devices"]}
+            return serving(status) and alive(status) == 2 and states.get(node) == "incompatible"
+
+        for device in others:
+            status = device.wait(is_apart)
+            assert [one["coeld_version"][:5] for one in status["bus"]["older"]] == ["0.5.0"]
+            assert "is older, and incompatible" in status["verdict"]["summary"]
+            assert node not in status["node"]["owners"]
+            assert not status["bus"]["malformed"]
+        epochs = [device.wait()["node"]["routes"]["epoch"] for device in others]
+        for _ in range(5):
+            old.request("POST", "/v1/completions", ASKED)
+            for device in others:
+                assert device.request("POST", "/v1/completions", ASKED)[0] == 200
+        assert [device.wait(is_apart)["node"]["routes"]["epoch"] for device in others] == epochs
+
+        old.stop()
+        old.start()
+        for device in others:
+            device.wait(lambda status: alive(status) == 3 and not status["bus"]["older"])
 
 
 @pytest.fixture(scope="module")
@@ -99,7 +94,7 @@ def raised(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_a_split_swarm_blames_its_versions_and_not_its_memory(
     majority: str, raised: Path, tmp_path: Path, capsys
 ) -> None:
-    store, folders = Store(tmp_path / "store"), {"old": source_of(PREVIOUS), "new": raised}
+    store, folders = Store(tmp_path / "store"), {"old": source_of(BASELINE), "new": raised}
     source = write_hybrid(tmp_path / "m", "qwen3_5")
     size = import_file(store, source, "tiny", precision=Precision(32, 32)).weights_bytes
     memory = {"budget_mb": math.ceil(0.36 * size / 1e6), "offload": False, "narrow": False}

@@ -44,7 +44,7 @@ class Board(FolderHost):
         self.running = False
 
     def protocols(self, version: str) -> str:
-        return "17 36 6"
+        return "17 36 6 1"
 
     @property
     def is_serving(self) -> bool:

@@ -10,10 +10,10 @@ import pytest
 
 from lab.installing.machine import CACHE, ROOT
 
-BASELINE = "7b8aab6e"
-"""Every later release works in one swarm with this one, 0.5.0."""
-PREVIOUS = "6859a38e"
-"""This is 0.4.0, the last release that cannot work with the baseline."""
+BASELINE = "2f6dc1c5"
+"""This is the previous release, 0.6.0. Today's source works in one swarm with it."""
+INCOMPATIBLE = "7b8aab6e"
+"""This is 0.5.0, which speaks the same versions of the protocols, but at too low a level."""
 SOURCES = CACHE / "releases"
 
 

@@ -1,4 +1,4 @@
-"""The swarm grows with its users, shrinks again, and settles beside members on 0.5.0."""
+"""The swarm grows with its users, and shrinks again."""
 
 import pytest
 
@@ -7,12 +7,11 @@ from coeld.planning.fit import catalogue_demand
 from coeld.planning.fleet import read_fleet
 from coeld.planning.forecast import Workload, forecast
 from coeld.swarm.deployment.triggers import DRIFT_S
-from coeld.wire.copying import updated
 from coeld.wire.layout import stages
 from coeld.wire.workload import DEFAULT_WORKLOAD
 from lab.simulation.crowds import CONFIG, planned_world, set_users, slowest_tokens_per_s
 from lab.simulation.fleets import settle
-from lab.simulation.simulated import Device, World, unbroken
+from lab.simulation.simulated import World, unbroken
 
 GRANITE, QWEN = "granite-3.1-1b-a400m", "qwen3-30b-a3b"
 MOVE_S = DRIFT_S + 120
@@ -32,13 +31,6 @@ def use(world: World, users: int) -> None:
     set_users(world, users)
     world.run(MOVE_S)
     settle(world)
-
-
-def start_on_baseline(world: World, device: Device) -> None:
-    """A device without a level chooses participants and prices layouts as 0.5.0 does."""
-    world.start(device)
-    perception = device.node.perception
-    perception.advertise(updated(perception.me, level=0, requests_per_stage=False))
 
 
 def participants(world: World) -> set[str]:
@@ -116,27 +108,3 @@ def test_a_device_that_joins_a_busy_swarm_takes_part_at_once() -> None:
     world.start(last := world.device(10))
     world.run(130)
     assert last.id in settle(world).layout.replicas
-
-
-@slow
-@pytest.mark.parametrize("model", [GRANITE, QWEN])
-def test_a_member_on_the_baseline_among_the_fastest_keeps_the_limit_of_eight(model: str) -> None:
-    world = planned_world(catalogue_demand(lookup(model)), "12xraspberry-pi-5")
-    for number, device in enumerate(world.devices.values()):
-        start_on_baseline(world, device) if number % 2 else world.start(device)
-    world.run(130)
-    use(settle(world), 12)
-    assert len(participants(world)) == 8
-    assert_steady(world)
-
-
-@slow
-def test_a_late_member_on_the_baseline_leaves_a_wide_layout_alone() -> None:
-    world = pis(GRANITE, 11, waiting=1)
-    use(world, 16)
-    layout = world.layout
-    start_on_baseline(world, world.device(10))
-    world.run(130)
-    assert_steady(world)
-    assert settle(world).layout == layout
-    assert len(layout.participants) == 10

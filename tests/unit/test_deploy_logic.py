@@ -32,7 +32,7 @@ def boards(tmp_path: Path) -> list[Board]:
     """Their releases are incompatible. test_deploy_rolling.py has compatible ones."""
     boards = deployed_boards(tmp_path)
     for board in boards:
-        board.protocols = lambda version: f"{crc32(version.encode())} 36 6"
+        board.protocols = lambda version: f"{crc32(version.encode())} 36 6 1"
     return boards
 
 

@@ -53,7 +53,8 @@ def test_the_protocols_of_this_release_can_be_read() -> None:
     """If they move, every upgrade silently restarts all hosts together."""
     code = runpy.run_path(str(ROOT / "scripts/deploy_host.py"))["READ_PROTOCOLS"]
     said = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, text=True)
-    assert said == f"{__version__} {records.VERSION} {frames.VERSION} {frames.NUMERICS}\n"
+    numbers = records.VERSION, frames.VERSION, frames.NUMERICS, records.LEVEL
+    assert said.split() == [__version__, *map(str, numbers)]
 
 
 @pytest.mark.parametrize("version", ["3", "1"])
@@ -74,17 +75,25 @@ def test_a_host_that_is_named_alone_must_open_the_model_and_serve_its_share(boar
     assert boards[0].is_serving
 
 
-@pytest.mark.parametrize("protocols", ["16 36 6", "17 35 6", "17 36 5", "unknown"])
+@pytest.mark.parametrize(
+    "protocols", ["16 36 6 1", "17 35 6 1", "17 36 5 1", "17 36 6 0", "unknown"]
+)
 def test_one_incompatible_host_makes_all_switch_together(boards, protocols) -> None:
-    boards[1].protocols = lambda version: protocols if version == "2" else "17 36 6"
+    boards[1].protocols = lambda version: protocols if version == "2" else "17 36 6 1"
     assert "together, because the releases are not compatible" in deploy(boards, "3")[1]
     assert versions(boards) == {"3"}
 
 
 def test_releases_before_the_baseline_switch_together_even_among_themselves(boards) -> None:
     for board in boards:
-        board.protocols = lambda _: "16 33 6"
+        board.protocols = lambda _: "17 36 6 0"
     assert "pi3 together" in deploy(boards, "3")[1]
+
+
+def test_a_higher_level_is_no_reason_to_switch_together(boards) -> None:
+    for board in boards:
+        board.protocols = lambda version: "17 36 6 1" if version == "2" else "17 36 6 2"
+    assert "one at a time" in deploy(boards, "3")[1]
 
 
 def test_new_settings_and_the_option_switch_all_together(boards, tmp_path) -> None:
@@ -93,7 +102,7 @@ def test_new_settings_and_the_option_switch_all_together(boards, tmp_path) -> No
 
 
 def test_a_host_whose_service_is_down_does_not_restart_the_others_together(boards) -> None:
-    boards[1].protocols = lambda version: "unknown" if version == "2" else "17 36 6"
+    boards[1].protocols = lambda version: "unknown" if version == "2" else "17 36 6 1"
     boards[1].stop()
     said = deploy(boards, "3")[1]
     assert restarts(said) == ["pi1", "pi2", "pi3"]
@@ -216,7 +225,7 @@ def test_an_interrupted_upgrade_can_be_undone(boards) -> None:
 
 def test_an_interrupted_switch_from_an_incompatible_release_goes_back_together(boards) -> None:
     for board in boards:
-        board.protocols = lambda version: "16 33 6" if version == "2" else "17 36 6"
+        board.protocols = lambda version: "16 33 6 1" if version == "2" else "17 36 6 1"
     boards[2].after["switch"] = power_off
     assert not deploy(boards, f"3{BROKEN}")[0]
     assert "together, because the interrupted upgrade" in deploy(boards, f"3{BROKEN}")[1]
@@ -250,7 +259,7 @@ def test_a_member_that_only_the_upgraded_host_misses_is_a_failure(boards) -> Non
 def test_an_incompatible_upgrade_asks_before_it_leaves_a_member_behind(boards, monkeypatch) -> None:
     boards[2].stop()
     for board in boards:
-        board.protocols = lambda version: "17 36 6" if version == "2" else "18 36 6"
+        board.protocols = lambda version: "17 36 6 1" if version == "2" else "18 36 6 1"
     typed(monkeypatch, "\n")
     assert "left behind: pi3.\nContinue?" in deploy(boards[:2], "3")[1]
     assert [board.starts for board in boards] == [1] * 3

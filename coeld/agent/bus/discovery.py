@@ -139,8 +139,6 @@ def addresses_of(info: AsyncServiceInfo) -> list[Address]:
     for number in range(ADDRESSES_MAX):
         with contextlib.suppress(ConfigError):
             listed.append(split_address("", info.decoded_properties.get(f"at{number}") or ""))
-    if not listed and info.port:  # an older release
-        listed = [(host, info.port) for host in info.parsed_addresses()[:2]]
     scopes = [f"%{each.adapter}" for each in local_addresses() if is_scoped(each.host)]
     return [
         ("127.0.0.1" if host == "localhost" else host + scope, port)

@@ -35,6 +35,7 @@ from msgspec import structs
 from coeld.agent.bus.broker import EmbeddedBroker
 from coeld.agent.bus.garbage import Collector
 from coeld.agent.bus.link import BrokerLink
+from coeld.agent.bus.outdated import OutdatedMembers
 from coeld.agent.bus.rejections import Rejections
 from coeld.agent.bus.repeats import Repeats
 from coeld.agent.bus.topics import Card, Topics, node_of_client
@@ -50,7 +51,7 @@ from coeld.swarm.events import BrokersReached, Event, KeyChanging, MessageReceiv
 from coeld.swarm.perception.members import REKEY_S
 from coeld.swarm.perception.neighbours import LINGER_S
 from coeld.trust import SEALED
-from coeld.wire.foreign import foreign_sender
+from coeld.wire.foreign import ForeignSender, foreign_sender
 from coeld.wire.messages import Message, encode
 from coeld.wire.status_network import BusLinkStatus, BusStatus, OtherSwarm
 
@@ -116,6 +117,7 @@ class ControlBus:
         """A value retained by an older version has been deleted from these brokers and topics."""
         self._clock = asyncio.get_running_loop().time
         self._rejections = Rejections()
+        self._outdated = OutdatedMembers()
         self.apart: dict[str, OtherSwarm] = {}
         """It lists the host and swarm of devices of other swarms on the local network."""
 
@@ -403,10 +405,13 @@ class ControlBus:
             name = self.name_of(NodeId(sender))
             self._rejections.count_malformed(sender, name, exc, self._clock())
             return
+        if isinstance(sifted := self._outdated.sift(message), ForeignSender):
+            self._rejections.note_other_version(sender, link.address[0], sifted)
+            return
         self._rejections.note_same_version(sender)
         if link.external is None and link.node != sender:
             self._identify(link, NodeId(sender))
-        self._deliver(MessageReceived(NodeId(sender), message))
+        self._deliver(MessageReceived(NodeId(sender), sifted))
 
     def _identify(self, link: BrokerLink, node: NodeId) -> None:
         """Note whose broker a link leads to. Of two links to one device, keep the one on the chosen

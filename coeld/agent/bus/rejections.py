@@ -56,8 +56,8 @@ class Rejections:
         return message
 
     def note_other_version(self, node: str, host: str, sender: ForeignSender) -> None:
-        """List a device that speaks another version of the protocol, and log that once."""
-        if sender.version < VERSION:
+        """List a device whose release cannot work with this one, and log that once."""
+        if sender.version <= VERSION:
             listed = self.older
             warning = "%s at %s speaks an older version of coeld: update it"
             self.newer.pop(node, None)

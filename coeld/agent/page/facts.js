@@ -74,10 +74,6 @@ function device(status, others, { node, name, state, coeld_version: release }, l
   };
 }
 
-/** The daemon gives each device's name and state. After a failover, the page may talk to an older member that does not. */
-const everyone = ({ devices, node }) => devices ?? node.members.map((one) =>
-  ({ ...one, name: one.name || one.node, state: { alive: "running", suspect: "silent" }[one.status] ?? "away" }));
-
 /** The model with its speed and context, as `coeld status` words it. */
 function modelLine({ node, engine }) {
   const { measured_us: measured, predicted_us: predicted } = engine.token ?? {};
@@ -101,7 +97,7 @@ export function facts(status, others = []) {
     model: modelLine(status),
     groups,
     spare: layers.map(couldTakeOver),
-    devices: everyone(status).map((one) => device(status, others, one, layers, groups, links)),
+    devices: status.devices.map((one) => device(status, others, one, layers, groups, links)),
     layout: node.routes.next ? `preparing ${node.routes.next}` : node.routes.summary ?? "",
     requests: status.requests ?? [],
     running: engine.stats?.requests ?? 0,

@@ -40,9 +40,8 @@ class Greeting(Struct, frozen=True):
 
 async def exchange_greetings(
     sock: socket.socket, tls: ssl.SSLContext, node: NodeId, greeting: Greeting
-) -> Greeting | None:
-    """Prove that `node` is at the other end, and exchange greetings; None from an older release,
-    which sends none. Raises OSError."""
+) -> Greeting:
+    """Prove that `node` is at the other end, and exchange greetings. Raises OSError."""
     async with asyncio.timeout(GREETING_S):
         reader, writer = await asyncio.open_connection(
             sock=sock.dup(),
@@ -54,8 +53,6 @@ async def exchange_greetings(
         try:
             if _sender(writer) != node:
                 raise ConnectionError("another device answers there")
-            if writer.get_extra_info("ssl_object").selected_alpn_protocol() is None:
-                return None
             writer.write(msgspec.json.encode(greeting) + b"\n")
             return await _read(reader)
         finally:

@@ -317,12 +317,11 @@ class PeerPaths:
         ours = replace(self._shared.greeting(), switches=self.switches)
         theirs = await greetings.exchange_greetings(sock, self._shared.tls(), self.node, ours)
         path.error, path.answered_at = None, self._clock()
-        before, path.remote_adapter = path.remote_adapter, theirs.adapter if theirs else ""
+        before, path.remote_adapter = path.remote_adapter, theirs.adapter
         if path is self.current and before and before != path.remote_adapter:
             self._shared.changed(self, True)  # its connections are bound to the other adapter
-        if theirs:
-            path.remote_kind = theirs.kind
-            self.receive_greeting(theirs)
+        path.remote_kind = theirs.kind
+        self.receive_greeting(theirs)
 
     def _competes(self, path: Path) -> bool:
         rivals = contenders(self._paths, self.current)

@@ -6,7 +6,7 @@ fastest first, until there is one for each further request. Such a *burst replic
 model from its own disk, within the memory that the model has there anyway, and entries forward
 requests to it. It drops the model when it has had no request for LINGER_S.
 
-No round is opened and the layout stays, so members on 0.5.0 are not affected.
+No round is opened and the layout stays.
 """
 
 from collections.abc import Mapping
@@ -131,7 +131,7 @@ def _is_free(swarm: Swarm, layout: Layout, node: NodeId) -> bool:
         return False
     is_sound = standing_of(offer) is not Standing.LAST_RESORT and node not in swarm.untested
     has_room = swarm.room_bytes(node) >= demand.bytes_of(demand.all_lots)
-    return offer.device.level > 0 and is_sound and has_room
+    return is_sound and has_room
 
 
 def _replicas(swarm: Swarm) -> list[NodeId]:

@@ -360,8 +360,6 @@ class CostModel:
     def _narrow_weights_part(self, section: Section) -> float:
         """Return the part of a section's attention weights in layers with fewer shards."""
         demand, layers = self.demand, section.layers
-        if not self.fleet.level:
-            return 0.0  # as 0.5.0 prices it
         caches = demand.caches[layers.start : layers.stop]
         width = sum(each.matrix_width for each in caches if each.shards < demand.shards)
         return min(1.0, width * demand.hidden / max(1, len(layers) * section.attention_weights))
@@ -447,7 +445,7 @@ class CostModel:
         count = 2 * layers
         further_sums = count * (rows - 1)
         exposed_ns = further_sums * one.wire
-        if rows >= SCATTERED_ROWS_MIN or not self.fleet.level:  # 0.5.0 prices all batches so
+        if rows >= SCATTERED_ROWS_MIN:
             wire_ns = exposed_ns * 2 // len(nodes)
             all_gather_ns = wire_ns // 2 if len(nodes) > 2 else 0
             exposed_ns = max(all_gather_ns, wire_ns - computing_ns * HIDING_PERCENT // 100)

@@ -4,9 +4,6 @@ In a large swarm the fastest 8 devices take part, and more until they have room 
 ROOM_WANTED times. These are the *core*. With several users, further devices join it, up to 8 for
 each user and 64 in all. Speeds within a factor of EQUAL_WITHIN count as equal, so that equal
 devices get equal shares.
-
-0.5.0 knows only the core, and would keep opening rounds against a layout that it cannot price. So a
-core with such a member stays as it is, and is priced by the rules of that release.
 """
 
 from collections import Counter, defaultdict
@@ -22,7 +19,7 @@ from coeld.sizing.shares import GROUP_MAX, SHARDS_MAX, WORK_MAX
 from coeld.wire.copying import updated
 from coeld.wire.layout import PARTICIPANTS_MAX, Standing
 from coeld.wire.offer import Offer
-from coeld.wire.records import LEVEL, MeasuredLink
+from coeld.wire.records import MeasuredLink
 from coeld.wire.routes import active_max
 from coeld.wire.workload import DEFAULT_WORKLOAD, WorkloadSummary
 
@@ -114,16 +111,14 @@ class Fleet:
     """This is k: with a share x of the experts on disk, a token misses xᵏ of its own. It is 0 until
     measured."""
     workload: WorkloadSummary = DEFAULT_WORKLOAD
-    level: int = LEVEL
-    """This is the lowest `DeviceRecord.level`. All bidders must price by the same rules."""
     released: frozenset[NodeId] = frozenset()
     """These devices are present, but take no part any more because there are fewer users."""
 
     def admitted(self, coordinator: NodeId, stages: int, requests: int) -> int:
         """Count how many of some requests a device runs at once on a route of so many stages."""
         device = self.devices[coordinator]
-        is_per_stage = device.requests_per_stage and self.level > 0
-        return min(requests, active_max(device.requests_max, stages, is_per_stage) or requests)
+        limit = active_max(device.requests_max, stages, device.requests_per_stage)
+        return min(requests, limit or requests)
 
     def link(self, source: NodeId, target: NodeId) -> FleetLink:
         return self.links.get((source, target), LAN)
@@ -157,8 +152,7 @@ def fleet_of(
     pipelines = not any(record.device.spans_off for record in records)
     requantizes = not any(record.device.requantize_off for record in records)
     exponent = miss_exponent(records)
-    level = min((record.device.level for record in records), default=LEVEL)
-    return Fleet(demand, leveled(devices), links, pipelines, requantizes, exponent, workload, level)
+    return Fleet(demand, leveled(devices), links, pipelines, requantizes, exponent, workload)
 
 
 def leveled(devices: Mapping[NodeId, FleetDevice]) -> dict[NodeId, FleetDevice]:
@@ -233,10 +227,7 @@ def participants(
     if len(sound) < len(ranked) and not demand.missing_bytes(_servable(demand, o) for o in sound):
         ranked = sound
     count = taking_part(demand, [r.budget_bytes - demand.trunk_bytes for r in ranked])
-    core, further = ranked[:count], [each for each in ranked[count:] if each.device.level]
-    if not all(each.device.level for each in core):
-        return core
-    return core + further[: max(0, usable_by(users) - count)]
+    return ranked[: max(count, usable_by(users))]
 
 
 def _servable(demand: ModelDemand, offer: Offer) -> int:

@@ -73,8 +73,7 @@ def this_device(status: DaemonStatus) -> str:
     """Returns a line with this machine's sensor readings and kernel speeds."""
     found = machine(status.sensors, status.engine.gpu)
     parts = [f"{check.name} {check.found}" for check in found]
-    if backend := status.engine.backend:  # an older daemon has none
-        parts.append(f"back end {backend.describe()}")
+    parts.append(f"back end {status.engine.backend.describe()}")
     kernels = status.engine.kernels
     parts += [
         f"{kind} kernels {speeds['1'].gb_per_s:.1f} GB/s"

@@ -24,7 +24,7 @@ from coeld.ui.render.pace import pace_text
 from coeld.ui.render.readings import readings_lines
 from coeld.ui.render.swarm_summary import workload_text
 from coeld.wire.layout import PARTICIPANTS_MAX
-from coeld.wire.status import OLDER_DAEMON, DaemonStatus, RequestStatus
+from coeld.wire.status import DaemonStatus, RequestStatus
 from coeld.wire.status_node import MemberStatus
 
 REQUESTS_SHOWN: Final = 4
@@ -34,13 +34,10 @@ SPILL_FAULTS: Final = {
     "failing": "The disk of {} is read-only or fails: see the log there.",
     "slow": "The disk of {} is too slow to keep up with the KV cache copies.",
 }
-NO_VERDICT: Final = "The daemon runs an older version of coeld than this command: restart it."
 
 
 def overview(status: DaemonStatus, now: float) -> str:
     """Return the whole text, as of Unix time `now`."""
-    if status.verdict is OLDER_DAEMON:
-        return NO_VERDICT
     parts = verdict_lines(status), _models(status), _devices(status, now), _requests(status)
     paragraphs = ("\n".join(lines) for lines in (*parts, _notes(status)))
     return "\n\n".join(filter(None, paragraphs))
@@ -48,9 +45,6 @@ def overview(status: DaemonStatus, now: float) -> str:
 
 def verdict_lines(status: DaemonStatus) -> Iterator[str]:
     """Yield the verdict, with its command on an unbroken line, so that it can be copied."""
-    if status.verdict is OLDER_DAEMON:
-        yield NO_VERDICT
-        return
     verdict = shown_verdict(status)
     yield from _wrapped(verdict.headline)
     if verdict.progress is not None:

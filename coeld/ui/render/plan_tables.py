@@ -54,7 +54,6 @@ def as_json(
                 "takeover_s": takeovers_s[index],
                 "memory_known": machine.memory_known,
                 **_memory_fields(plan.memories[index], plan.usage.context_tokens),
-                "saved_input_bytes": 0,  # a published key
             }
             for index, machine in enumerate(plan.machines)
         ],

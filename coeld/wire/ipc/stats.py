@@ -117,6 +117,3 @@ class EngineStats(Struct, kw_only=True, tag_field="ev", tag="stats"):
     token_us: int = 0
     offload: OffloadStats | None = None
     all_reduce_wait: WaitStats | None = None
-
-    costs: tuple[object, ...] = ()
-    """Only older releases fill this. It stays because /status promises the key."""

@@ -1,4 +1,4 @@
-"""Builds each release, runs every step on it, and writes tests/promises/recordings."""
+"""Builds the previous release, runs every step on it, and writes its recording."""
 
 import json
 import tempfile
@@ -8,9 +8,9 @@ import pytest
 
 from lab.models.tiny_gguf import write_tiny_llama
 from tests.harness.recorded.client import Outcome, from_source, outcome_of
-from tests.harness.recorded.recordings import PROMISES, RELEASES, save
+from tests.harness.recorded.recordings import PROMISES, save
 from tests.harness.recorded.scene import play, run_name, write_run_files
-from tests.harness.releases import source_of
+from tests.harness.releases import BASELINE, source_of
 
 
 def run_without_daemon(folder: Path, source: Path) -> dict[str, Outcome]:
@@ -29,9 +29,8 @@ def run_without_daemon(folder: Path, source: Path) -> dict[str, Outcome]:
 
 
 if __name__ == "__main__":
-    for release, commit in RELEASES.items():
-        with tempfile.TemporaryDirectory() as name:
-            folder, source = Path(name), source_of(commit)
-            outcomes = play(folder, source) | run_without_daemon(folder, source)
-        save(release, outcomes)
-        print(f"{release}: recorded {len(outcomes)} steps")
+    with tempfile.TemporaryDirectory() as name:
+        folder, source = Path(name), source_of(BASELINE)
+        outcomes = play(folder, source) | run_without_daemon(folder, source)
+    save(outcomes)
+    print(f"Recorded {len(outcomes)} steps of {BASELINE}.")

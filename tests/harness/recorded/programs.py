@@ -44,6 +44,9 @@ def _chat(client: RecordingClient) -> None:
     client.post(path, CHAT | {"thinking": {"budget_tokens": 2**31 - 1}}, "huge budget")
     client.post(path, CHAT | {"model": "absent"}, "refused model")
     client.post(path, CHAT | {"mirostat": 2}, "refused field")
+    client.post(path, NAMED | {"messages": []}, "refused body")
+    client.send("GET /v1/models/{name}", case="refused model", name="absent")
+    client.send("GET /nowhere", case="refused route")
     client.send(f"GET {path}", case="refused method")
     client.generate("/chat/completions", CHAT, "minimal")
     for route in "GET /v1/models", "GET /models", "GET //v1/models/", "GET /v1/models/{name}":
@@ -62,6 +65,9 @@ def _completions(client: RecordingClient) -> None:
     for path in "/v1/completions", "/completions":
         client.generate(path, text | SAMPLING | scored | {"n": 2, "max_tokens": 3}, "full")
         client.post(path, text | USAGE, "usage")
+        client.post(path, text | {"temperature": 9}, "refused value")
+        client.post(path, text | {"prompt": "a " * 20_000}, "refused long text")
+        client.send(f"GET {path}", case="refused method")
         client.post(path, text | {"reasoning_budget_tokens": 5}, "budget")
     client.generate("/completion", text | native, "full")
     client.post("/completion", text | {"n_cmpl": 2, "response_fields": ["content"]}, "several")

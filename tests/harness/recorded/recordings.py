@@ -1,4 +1,4 @@
-"""Stores what the releases have answered, and finds what a daemon has lost of it."""
+"""Stores what the previous release has answered, and finds what a daemon has lost of it."""
 
 import re
 import tomllib
@@ -13,9 +13,10 @@ from lab.daemons.agents import ROOT, Daemon
 from tests.harness.json_keys import missing
 from tests.harness.recorded.client import Outcome, RecordingClient
 from tests.harness.recorded.programs import run_programs
+from tests.harness.releases import BASELINE
 
-RELEASES = {"0.3.0": "2bc6aa98", "0.4.0": "6859a38e", "0.5.0": "7b8aab6e"}
 PROMISES = ROOT / "tests/promises"
+RECORDING = PROMISES / "recording.jsonl"
 STEPS = [
     Path(__file__).with_name(name)
     for name in ("programs.py", "owner.py", "attachments.py", "access.py")
@@ -23,8 +24,8 @@ STEPS = [
 VARYING = re.compile(r"\(state\)|^coeld (model list|bench) .*--json")
 """These replies depend on the machine, so a value may be null, and a list empty."""
 
-Loss = tuple[str, str, str]
-"""Holds a release, a step, and what its reply has lost."""
+Loss = tuple[str, str]
+"""Holds a step, and what its reply has lost."""
 
 
 def replay(daemon: Daemon, model: str) -> list[Loss]:
@@ -35,31 +36,26 @@ def replay(daemon: Daemon, model: str) -> list[Loss]:
     return unlisted_losses(client.outcomes)
 
 
-def save(release: str, outcomes: dict[str, Outcome]) -> None:
+def save(outcomes: dict[str, Outcome]) -> None:
     lines = msgspec.json.Encoder().encode_lines(outcomes.items())
-    _path(release).write_bytes(_header(release, lines) + b"\n" + lines)
+    RECORDING.write_bytes(_header(lines) + b"\n" + lines)
 
 
 @cache
-def load(release: str) -> dict[str, Outcome]:
-    header, _, lines = _path(release).read_bytes().partition(b"\n")
-    assert header == _header(release, lines), "a step or a recording was edited: run scripts/record"
+def load() -> dict[str, Outcome]:
+    header, _, lines = RECORDING.read_bytes().partition(b"\n")
+    assert header == _header(lines), "a step or a recording was edited: run scripts/record"
     return dict(msgspec.json.Decoder(tuple[str, Outcome]).decode_lines(lines))
 
 
-def _path(release: str) -> Path:
-    return PROMISES / "recordings" / f"{release}.jsonl"
-
-
-def _header(release: str, lines: bytes) -> bytes:
+def _header(lines: bytes) -> bytes:
     digest = sha256(b"".join(map(Path.read_bytes, STEPS)) + lines).hexdigest()
-    return msgspec.json.encode({"commit": RELEASES[release], "sha256": digest})
+    return msgspec.json.encode({"commit": BASELINE, "sha256": digest})
 
 
 def losses(outcomes: dict[str, Outcome]) -> Iterator[Loss]:
-    for release in RELEASES:
-        for step, now in outcomes.items():
-            yield from ((release, step, what) for what in _lost(step, load(release)[step], now))
+    for step, now in outcomes.items():
+        yield from ((step, what) for what in _lost(step, load()[step], now))
 
 
 def listed_losses() -> list[Loss]:
@@ -81,7 +77,7 @@ def unlisted_losses(outcomes: dict[str, Outcome]) -> list[Loss]:
 def _lost(step: str, then: Outcome, now: Outcome) -> list[str]:
     """A release promises nothing for a valid request that it could not answer."""
     found = {*now.keys}
-    if then.is_unknown:
+    if then.is_unknown and "(refused" not in step:
         return []
     if VARYING.search(step) and not now.failed:
         empty = tuple(_empty_containers(found))

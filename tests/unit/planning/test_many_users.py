@@ -45,14 +45,14 @@ def test_a_large_model_keeps_most_of_the_speed_of_four_users_on_four_devices(cou
     assert tokens_per_s(QWEN, count) >= kept * tokens_per_s(QWEN, 4)
 
 
-def test_a_pipeline_admits_more_only_without_a_set_limit_and_without_older_members() -> None:
+def test_a_pipeline_admits_more_only_without_a_set_limit() -> None:
     pis = fleet(QWEN, "16xraspberry-pi-5", 16)
     route, first = stages(plan(pis, None).primary), next(iter(pis.devices))
     limited = {node: replace(each, requests_per_stage=False) for node, each in pis.devices.items()}
     assert [pis.admitted(first, count, 100) for count in (1, 4, 20)] == [4, 16, 64]
-    for other in replace(pis, devices=limited), replace(pis, level=0):
-        four, sixteen = (times(CostModel(other), route, first, n).decode_ns for n in (4, 16))
-        assert sixteen == 4 * four > times(CostModel(pis), route, first, 16).decode_ns
+    other = replace(pis, devices=limited)
+    four, sixteen = (times(CostModel(other), route, first, n).decode_ns for n in (4, 16))
+    assert sixteen == 4 * four > times(CostModel(pis), route, first, 16).decode_ns
 
 
 @pytest.mark.parametrize(

@@ -361,7 +361,7 @@ def test_a_device_without_sensors_has_nothing_to_complain_of() -> None:
         "gpus": [],
     }
     line = this_device(typed({"sensors": well, "engine": {"kernels": {}}}))
-    assert line == "memory 700 of 8,000 MB free, disk 10.0 GB free"
+    assert line == "memory 700 of 8,000 MB free, disk 10.0 GB free, back end native"
     assert [(check.name, check.advice) for check in machine(typed(well, SensorsStatus))] == [
         ("memory", ""),
         ("disk", ""),

@@ -75,10 +75,6 @@ def test_devices_with_the_default_host_name_get_short_ids_and_a_hint() -> None:
     assert "device.name" in text
 
 
-def test_a_daemon_that_was_not_restarted_after_an_upgrade_is_named() -> None:
-    assert "restart it" in overview(typed({"node": {}}), NOW)
-
-
 def test_replicas_answer_alone() -> None:
     status = typed(swarm(member(1, serving=240), member(2, serving=240)))
     status.node.routes.answering_alone = [one.node for one in status.node.members]

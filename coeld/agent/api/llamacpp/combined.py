@@ -4,8 +4,6 @@ Replies and chunks have the fields of both formats. The body decides what cannot
 whether several answers are a list, how a stream ends, and what some sampling options mean. Pure.
 """
 
-from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -16,7 +14,7 @@ from coeld.agent.api.llamacpp.request import UNSUPPORTED, NativeBody, parse_comp
 from coeld.agent.api.openai.answer import Completions, event
 from coeld.agent.api.openai.nulls import present
 from coeld.agent.api.openai.request import ParsedBody, json_object, parse
-from coeld.errors import BadRequest, CoeldError
+from coeld.errors import CoeldError
 from coeld.wire.requests import AnswerEvent, TextDelta
 
 ONLY_LLAMACPP: Final = frozenset((
@@ -29,9 +27,6 @@ ONLY_LLAMACPP: Final = frozenset((
     "dry_base", "dry_allowed_length", "dry_penalty_last_n", "dry_sequence_breakers",
 ))  # fmt: skip
 """Neither OpenAI nor vLLM has these fields."""
-ONLY_OPENAI: Final = frozenset(("echo", "logprobs", "suffix", "stream_options"))
-
-Parser = Callable[[dict[str, Any]], tuple[ParsedBody, NativeBody | None]]
 
 
 class CombinedCompletion(Exchange):
@@ -83,23 +78,9 @@ class CombinedCompletion(Exchange):
 
 
 def _parse(fields: dict[str, Any]) -> tuple[ParsedBody, NativeBody | None]:
-    """A body that is valid in only one of the formats is read in that one. Raises BadRequest."""
-    if "n_predict" not in fields and fields.keys() & {"model", "max_tokens"}:
-        return _as_openai(fields)
-    given = present(fields).keys()
-    parsers: list[Parser] = [parse_completion]
-    if borrowed := given & ONLY_OPENAI:
-        parsers.insert(0, partial(parse_completion, borrowed=borrowed))
-    parsers = [*parsers, _as_openai] if given & ONLY_LLAMACPP else [_as_openai, *parsers]
-    errors = []
-    for parser in parsers:
-        try:
-            return parser(fields)
-        except BadRequest as exc:
-            errors.append(exc)
-    raise errors[0]
-
-
-def _as_openai(fields: dict[str, Any]) -> tuple[ParsedBody, None]:
+    """Raises BadRequest."""
+    is_openai = "n_predict" not in fields and fields.keys() & {"model", "max_tokens"}
+    if present(fields).keys() & ONLY_LLAMACPP and not is_openai:
+        return parse_completion(fields)
     parsed = parse("text", fields)
     return parsed.amended(return_tokens=parsed.stream), None

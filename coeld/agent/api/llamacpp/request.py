@@ -1,6 +1,6 @@
 """Translates llama.cpp's /completion and /infill into OpenAI's requests. Pure."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct
@@ -66,15 +66,11 @@ class InfillBody(NativeBody, kw_only=True):
     """This is the current line, between the prefix and the cursor."""
 
 
-def parse_completion(
-    fields: dict[str, Any], borrowed: Collection[str] = ()
-) -> tuple[ParsedBody, NativeBody]:
-    """The `borrowed` fields of OpenAI's request apply too, but only to OpenAI's forms of a prompt.
-    Raises BadRequest."""
+def parse_completion(fields: dict[str, Any]) -> tuple[ParsedBody, NativeBody]:
+    """Raises BadRequest."""
     body = typed(fields, NativeCompletionBody)
     sources = [{"prompt": prompt} for prompt in _prompts(body)]
-    passed_on = PASSED_ON | {*borrowed, "prompt"} if borrowed else PASSED_ON
-    return _parse(fields, body, sources, passed_on), body
+    return _parse(fields, body, sources), body
 
 
 def parse_infill(fields: dict[str, Any]) -> tuple[ParsedBody, NativeBody]:
@@ -84,15 +80,10 @@ def parse_infill(fields: dict[str, Any]) -> tuple[ParsedBody, NativeBody]:
     return _parse(fields, body, [source | {"files": tuple(body.input_extra)}]), body
 
 
-def _parse(
-    fields: dict[str, Any],
-    body: NativeBody,
-    sources: list[dict[str, Any]],
-    passed_on: Collection[str] = PASSED_ON,
-) -> ParsedBody:
+def _parse(fields: dict[str, Any], body: NativeBody, sources: list[dict[str, Any]]) -> ParsedBody:
     """`sources` has the fields of each prompt, which OpenAI's request cannot carry."""
     openai.refuse_unsupported(fields, UNSUPPORTED)
-    given = {name: value for name, value in present(fields).items() if name in passed_on}
+    given = {name: value for name, value in present(fields).items() if name in PASSED_ON}
     if given.get("seed") == RANDOM_SEED:
         given["seed"] = -1
     if given.get("top_k") == -1:
@@ -102,7 +93,7 @@ def _parse(
         given |= {"max_completion_tokens": None}
     given |= present({"n": body.n_cmpl, "logprobs": body.n_probs or None})
     defaults = {"temperature_last": True, "prompt": ["."] * len(sources)}
-    ignored = undeclared(fields, body, {*passed_on, *UNSUPPORTED})
+    ignored = undeclared(fields, body, {*PASSED_ON, *UNSUPPORTED})
     parsed = openai.parse("text", defaults | given, ignored)
     choices = len(parsed.asks) // len(sources)
     asks = (replace(ask, **sources[at // choices]) for at, ask in enumerate(parsed.asks))

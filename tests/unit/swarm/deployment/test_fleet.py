@@ -78,17 +78,12 @@ def test_the_fastest_take_part_until_they_have_room_and_noise_displaces_no_incum
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_users_add_current_devices_to_the_core_unless_that_has_an_older_one(seed: int) -> None:
+def test_users_add_devices_to_the_core(seed: int) -> None:
     rng = Random(seed)
-    old_share, users = rng.choice([0, 0.05, 0.5]), rng.choice([2, 5, 64])
-    offers = [
-        record(f"{i:016x}", rng.randint(1000, 9000), level=int(rng.random() >= old_share))
-        for i in range(rng.randint(9, 80))
-    ]
+    users = rng.choice([2, 5, 64])
+    offers = [record(f"{i:016x}", rng.randint(1000, 9000)) for i in range(rng.randint(9, 80))]
     core, wide = (participants(DEMAND, offers, (), count) for count in (1, users))
-    current = [each for each in offers if each.device.level]
-    expected = min(8 * users, 64, len(current)) if all(each in current for each in core) else 8
+    expected = min(8 * users, 64, len(offers))
     assert (wide[:8], len(wide)) == (core, expected)
-    assert all(each in current for each in wide[8:])
     chosen = {each.origin for each in wide}
     assert {each.origin for each in participants(DEMAND, offers, chosen, users)} == chosen

@@ -146,10 +146,9 @@ def combined(**fields: Any) -> tuple[CombinedCompletion, bytes]:
         ({}, True),
         ({"top_k": 5, "n_predict": None}, True),
         ({"model": "tiny", "cache_prompt": True}, True),
-        ({"n_predict": 3, "min_keep": 5}, True),
         ({"model": "tiny", "n_predict": 3}, False),
         ({"cache_prompt": True, "echo": True}, False),
-        ({"prompt": [1, "a"], "echo": True}, False),
+        ({"prompt": [1, "a"], "n_predict": 3}, False),
     ],
 )
 def test_completions_has_both_formats_and_the_body_decides_conflicts(fields, is_openai) -> None:
