@@ -211,6 +211,24 @@ def test_every_protocol_continues_with_the_same_text(trio) -> None:
 
 
 @pytest.mark.slow
+def test_a_continued_answer_is_checked_against_its_schema(trio) -> None:
+    entry, *others = trio.devices
+    with paused(entry), ExitStack() as stack:
+        trio.hold.touch()
+        valid, invalid = (
+            streamed(entry, "/completion", {"prompt": "Go.", "json_schema": SCHEMA | rule}, stack)
+            for rule in ({"not": {"const": []}}, {"uniqueItems": True})
+        )
+        until(lambda: [one["state"] for one in entry.status()["requests"]] == ["decode"] * 2)
+        assert entry.name not in trio.coordinators()
+        for device in others:
+            device.kill()
+        trio.hold.unlink()
+        assert len(json.loads("".join(event["content"] for event in valid))) >= 9
+        assert "non-unique elements" in [*invalid][-1]["error"]["message"]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["agent", "engine"])
 @pytest.mark.timing
 def test_a_stuck_member_is_left_out_until_it_answers_again(dated_store, tmp_path, part) -> None:
