@@ -48,7 +48,7 @@ def test_a_member_keeps_its_identity_swarm_keys_models_and_aliases(sample: Path,
 
     store = Store(folder / "store")
     aliases = read_aliases(store)
-    assert store.names() == ["tiny", "small"]
+    assert (status["engine"]["model"], store.names()) == ("tiny", ["small", "tiny"])
     assert defaults_of(aliases, "house", "tiny").given()["system"] == "Be brief."
     has_fallbacks = sample.name != "release-0.4.0"
     assert with_fallbacks(aliases) == ({"house": ("tiny", "small")} if has_fallbacks else {})
