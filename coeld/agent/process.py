@@ -11,6 +11,7 @@ import gc
 import logging
 import signal
 import socket
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Final
@@ -53,7 +54,7 @@ from coeld.host.places import Places, places, socket_recorded
 from coeld.importing.sources.catalogue import catalogue
 from coeld.settings.config import Config
 from coeld.store.store import Store
-from coeld.swarm.events import ApiMoved
+from coeld.swarm.events import ApiMoved, ClockRead
 from coeld.swarm.node_status import api_url
 from coeld.wire.ipc.options import ENGINE_COMMAND
 from coeld.wire.records import DeviceRecord
@@ -99,7 +100,7 @@ class Agent:
             entered(lambda: _listening(device)) as sockets,
         ):
             store, restart = Store(device.where.store_dir), device.restart.set
-            callbacks = restart, self._others, self._retire
+            callbacks = restart, self._others, self._retire, self._clocks
             members = await in_state_thread(
                 Membership, folder, store, device.name, device.config, *callbacks
             )
@@ -187,6 +188,9 @@ class Agent:
     def _others(self) -> list[DeviceRecord]:
         """Return the records of the other present devices that serve weights."""
         return [record for record in self._parts.node.perception.present()[1:] if record.blob_port]
+
+    def _clocks(self) -> list[int]:
+        return self._parts.node.perception.clocks.others_s()
 
     async def _update_home_assistant(self, reporter: StatusReporter) -> None:
         """Publish this device's state for Home Assistant on the external brokers."""
@@ -282,6 +286,7 @@ async def _sample(parts: Parts) -> None:
             measured_for = model if await device.disk_speed.refresh() else measured_for
         await device.disk_space.refresh()
         parts.deliver(device.resources(parts.engine))
+        parts.deliver(ClockRead(time.time()))
         notify("WATCHDOG=1")
         await asyncio.sleep(aligned_delay_s(SAMPLE_S))
 

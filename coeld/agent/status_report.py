@@ -49,6 +49,7 @@ class StatusReporter:
         models = parts.models.status()
         for each in models:
             each.waiting += parts.queue.held_back(each.name)
+            each.reduces_images = parts.models.image_limits.is_reduced(each.name)
         if stats := await parts.engine.stats(shown.index):
             counts = map(structs.astuple, (stats.asked, parts.forwarder.counts))
             stats = structs.replace(stats, asked=RequestCounts(*map(add, *counts)))

@@ -11,6 +11,7 @@ from msgspec import structs
 
 from coeld.diagnosis.absence import SEARCH_S, absence_text, bad_paths, missing_members
 from coeld.diagnosis.advice import as_sentence
+from coeld.diagnosis.clocks import wrong_clocks
 from coeld.diagnosis.device_faults import device_faults
 from coeld.diagnosis.devices import away, names_text, present
 from coeld.diagnosis.lost_models import lost_models
@@ -41,6 +42,11 @@ OFFLOAD_SLOWDOWN_MIN: Final = 3
 
 def decide(status: DaemonStatus, now: float) -> Verdict:
     """Return the verdict at Unix time `now`. Of several causes, it names the one to mend first."""
+    verdict = _of_answers(status, now)
+    return structs.replace(verdict, summary=" ".join([verdict.summary, *wrong_clocks(status)]))
+
+
+def _of_answers(status: DaemonStatus, now: float) -> Verdict:
     if _fallback_awaits_request(status):  # it is like an unloaded default
         node = structs.replace(status.node, model=None, routes=RoutesStatus())
         engine = structs.replace(status.engine, trouble=UNLOADED, load_trouble="")
@@ -50,7 +56,8 @@ def decide(status: DaemonStatus, now: float) -> Verdict:
             return failing
         verdict = next(_impairments(status, now), None) or _ready(status)
         lost = [*lost_models(status)]
-        summary = " ".join([verdict.summary, *lost, *unreadable_models(status)])
+        notes = *lost, *unreadable_models(status), *_reduced_images(status)
+        summary = " ".join([verdict.summary, *notes])
         verdict = structs.replace(verdict, summary=summary)
         if verdict.state == "degraded":
             answers = f"{status.model_name} still answers." if lost else STILL_ANSWERS
@@ -127,6 +134,12 @@ def _ready(status: DaemonStatus) -> Verdict:
     if count > 1 and (busy := [one for one in present(status) if one.busy]):
         summary += f" Other programs keep {names_text(busy)} busy."
     return Verdict("ready", summary)
+
+
+def _reduced_images(status: DaemonStatus) -> Iterator[str]:
+    for model in status.models:
+        if model.reduces_images and (model.default or model.state != "closed"):
+            yield f"Memory is short, so {model.name} sees large images at a reduced resolution."
 
 
 def _impairments(status: DaemonStatus, now: float) -> Iterator[Verdict]:

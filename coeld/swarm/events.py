@@ -86,6 +86,12 @@ class ResourcesSampled(_Event, frozen=True):
     """An import, which ends by itself, may be what keeps the processor busy."""
 
 
+class ClockRead(_Event, frozen=True):
+    """The agent has read this device's wall clock."""
+
+    unix_s: float
+
+
 class LinksMeasured(_Event, frozen=True):
     """The agent has measured its links to the devices that share a model."""
 

@@ -17,6 +17,7 @@ from coeld.swarm.events import (
     ApiMoved,
     AssignSlot,
     BrokersReached,
+    ClockRead,
     Effect,
     EngineStopped,
     Event,
@@ -361,6 +362,10 @@ class Node:
                 pace = self._checked_pace(pace)
                 record = updated(with_resources(me, resources, budget_bytes), pace=pace)
                 self.perception.advertise(record, urgent=pace != me.pace)
+            case ClockRead(unix_s):
+                self.perception.clocks.read(unix_s, now)
+                record = updated(me, clock_ahead_s=self.perception.clocks.ahead_s)
+                self.perception.advertise(record, urgent=False)
             case LinksMeasured(links):
                 swarms = filter(None, (slot.swarm for slot in self.slots))
                 nodes = {node for swarm in swarms for node in swarm.records}

@@ -147,6 +147,7 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
         cpu_load_percent=device.cpu_load_percent,
         celsius=device.celsius,
         readings=device.readings,
+        clock_ahead_s=device.clock_ahead_s if here else 0,
         kernel_mb_per_s=device.pace.of(device.kernel_mb_per_s),
         row_mb_per_s=device.pace.of(device.row_mb_per_s),
         speed_percent=device.pace.percent,

@@ -30,6 +30,7 @@ from coeld.wire.records import (
     read_record,
     require,
 )
+from coeld.wire.shared_table import UnixTime
 
 MESSAGE_BYTES_MAX: Final = 256 * 1024
 """External brokers may refuse larger messages."""
@@ -61,6 +62,8 @@ class Beat(Envelope, frozen=True, array_like=True, tag=3):
     view: Fingerprint
     """It is equal on devices that know the same."""
     news: Entries = ()
+    unix_s: UnixTime = 0
+    """The sender's clock shows this time. It is 0 if unknown, as in releases up to 0.6.0."""
 
 
 class SyncRequest(Envelope, frozen=True, array_like=True, tag=4):

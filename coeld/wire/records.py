@@ -319,6 +319,8 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     """It reads the store formats up to this one."""
     readings: Readings = NO_READINGS
     """A further measured number belongs in here."""
+    clock_ahead_s: Annotated[int, Meta(ge=-COUNTER_MAX, le=COUNTER_MAX)] = 0
+    """Its clock is this far ahead of the others; see coeld.swarm.perception.clocks."""
 
     def can_read(self, model: Installed) -> bool:
         return model.store_format <= self.store_format_max

@@ -23,7 +23,8 @@ TOKEN_STATES: Final = ("valid", "revoked", "expired")
 """A token's state only moves to the right."""
 
 TokenState = Literal["valid", "revoked", "expired"]
-UnixTime = Annotated[int, Meta(ge=0, lt=10**11)]
+UNIX_TIME_END: Final = 10**11
+UnixTime = Annotated[int, Meta(ge=0, lt=UNIX_TIME_END)]
 Hex256 = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 
 

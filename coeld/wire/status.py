@@ -96,6 +96,8 @@ class ModelStatus(Struct, kw_only=True):
     """It answers for these now."""
     missing_bytes: int = 0
     """The running devices lack this much memory to serve it at all."""
+    reduces_images: bool = False
+    """Large images get a lower resolution than its own, because the devices lack memory."""
 
 
 class FallbackStatus(Struct):

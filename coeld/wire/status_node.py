@@ -113,6 +113,7 @@ class MemberStatus(Struct, kw_only=True):
     unreadable_models: dict[str, int] = {}
     """Its release is too old for the store format of these models, in these versions."""
     readings: Readings = NO_READINGS
+    clock_ahead_s: int = 0
 
     @property
     def is_present(self) -> bool:

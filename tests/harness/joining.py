@@ -6,7 +6,8 @@ Gossip is replaced by its result: a device sees the running devices that have it
 import asyncio
 import contextlib
 import json
-from collections.abc import AsyncIterator
+import time
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +47,8 @@ class Device:
         """Set while it runs with a key."""
         self.installed: tuple[Installed, ...] = ()
         """Its record lists these models."""
+        self.others_s: Callable[[], list[float]] = lambda: [time.time() for _ in self._others()]
+        """Returns what the clocks of the other members show."""
         self.restarts = 0
         self.task: asyncio.Task[None] | None = None
 
@@ -61,7 +64,14 @@ class Device:
             """There is no Home Assistant."""
 
         self.members = Membership(
-            self.folder, self.store, self.name, config, restart.set, self._others, retire
+            self.folder,
+            self.store,
+            self.name,
+            config,
+            restart.set,
+            self._others,
+            retire,
+            lambda: self.others_s(),
         )
         self.task = self._home.group.create_task(self._run(restart))
         return self

@@ -11,7 +11,6 @@ the token has no rank, and never switches.
 import asyncio
 import contextlib
 import logging
-import time
 from typing import Final
 
 import msgspec
@@ -118,14 +117,14 @@ class Admission:
         key, session = self._state.key, self._state.session
         if key is None or session is None:
             return [], {}
-        now = time.time()
+        now = self._tokens.now()
         ids = [r.id for r in key.tokens if r.expires_at > now or r.id == key.founded_by]
         properties = dict.fromkeys(ids, "1") | {"rank": key.rank} if ids else {}
         return list(session.addresses()), properties
 
     def _founding_token(self) -> TokenRecord | None:
         """Return the token that founded this swarm, while it is valid."""
-        key = self._state.key
+        key = self._tokens.current()
         record = key.token(key.founded_by) if key else None
         return record if record and record.state == "valid" else None
 

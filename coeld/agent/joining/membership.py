@@ -10,7 +10,7 @@ Only users of the unix socket may ask for any of this, except that an owner's ke
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -74,13 +74,15 @@ class Membership:
         restart: Callable[[], None],
         others: Callable[[], list[DeviceRecord]],
         retire: Callable[[str], Awaitable[None]],
+        clocks: Callable[[], Sequence[float]],
     ) -> None:
         """`name` is this device's. `restart` restarts the agent after it has joined or left.
-        `retire` deletes a device ("" for this one) from Home Assistant. Raises StartError."""
+        `retire` deletes a device ("" for this one) from Home Assistant. `clocks` returns the Unix
+        times of other members. Raises StartError."""
         self._state = SwarmState(state_dir, store, name, config, restart, others)
         self.roster = self._state.roster
         self.replica = self._state.replica
-        self._tokens = Tokens(self._state, lambda: self.exchange.share())
+        self._tokens = Tokens(self._state, lambda: self.exchange.share(), clocks)
         self._retire = retire
         self._invited = asyncio.Event()
         acts: dict[str, Act] = {

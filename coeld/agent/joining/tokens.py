@@ -1,11 +1,17 @@
 """Creates, lists and revokes the swarm's join tokens.
 
 Their records are rows of the shared table, so every member can admit devices.
+
+One wrong clock must not end a token early, since that is final on all members. So a token expires
+when more than half of the running members' clocks say so, which for two is the earlier clock. It is
+dated by the later of two, and so outlasts the correction of either. In any case it expires once a
+member has held it for its lifetime, by the monotonic clock.
 """
 
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from statistics import median_high, median_low
 from typing import Annotated, Any
 
 import msgspec
@@ -32,31 +38,45 @@ class _NewToken(Struct):
 class Tokens:
     """`create`, `describe` and `revoke` answer local requests."""
 
-    def __init__(self, state: SwarmState, share: Callable[[], Awaitable[list[str]]]) -> None:
-        """`share` sends the table to the members, and names those that it has not reached."""
+    def __init__(
+        self,
+        state: SwarmState,
+        share: Callable[[], Awaitable[list[str]]],
+        clocks: Callable[[], Sequence[float]],
+    ) -> None:
+        """`share` sends the table to the members, and names those that it has not reached. `clocks`
+        returns the Unix times of other members."""
         self._state = state
         self._share = share
+        self._clocks = clocks
         self._first_seen: dict[str, float] = {}
         """Holds when each token was first seen, by the monotonic clock."""
 
+    def now(self) -> float:
+        """Return the Unix time by which tokens expire."""
+        return median_low([time.time(), *self._clocks()])
+
     def current(self) -> SwarmKey | None:
-        """Return the key, with the tokens that have run out marked as expired. A clock that was
-        never set may not reach their expiry for years, so the time since the start counts as
-        well."""
+        """Return the key, with the tokens that have run out marked as expired. While the other
+        members are away, what only this device's clock says applies here, and is not shared."""
         if (key := self._state.key) is None:
             return None
-        now, running = time.time(), time.monotonic()
+        now, running = self.now(), time.monotonic()
         self._first_seen = {r.id: self._first_seen.get(r.id, running) for r in key.tokens}
-        expired = tuple(
-            record.ended("expired")
-            for record in key.tokens
-            if record.state == "valid"
-            and record.expires_at
-            <= max(now, record.created_at + running - self._first_seen[record.id])
-        )
+        is_confirmed = bool(self._clocks()) or not self._state.roster.members
+        final, doubtful = [], []
+        for record in (each for each in key.tokens if each.state == "valid"):
+            held_s = running - self._first_seen[record.id]
+            if held_s >= record.expires_at - record.created_at:
+                final.append(record.ended("expired"))
+            elif now >= record.expires_at:
+                (final if is_confirmed else doubtful).append(record.ended("expired"))
         replica = self._state.replica
-        if expired:
-            replica.accept(with_rows(replica.table, SharedTable(tokens=expired)))
+        if final:
+            replica.accept(with_rows(replica.table, SharedTable(tokens=tuple(final))))
+        if doubtful and replica.key:
+            table = with_rows(replica.table, SharedTable(tokens=tuple(doubtful)))
+            return replica.key.with_table(table)
         return replica.key
 
     async def create(self, body: Any) -> dict[str, Any]:
@@ -67,7 +87,8 @@ class Tokens:
             raise Starting("this device is restarting with the swarm's key. Ask again in a moment.")
         own = [joined_address(*each) for each in session.addresses() if not is_scoped(each[0])]
         others = state.to_hand_out().neighbours
-        token = join_token.new_token(time.time(), valid_s, False, [*own[:3], *others, *own])
+        now = median_high([time.time(), *self._clocks()])
+        token = join_token.new_token(now, valid_s, False, [*own[:3], *others, *own])
         await state.replica.change(lambda draft: add_token(draft, token))
         log.info("the join token %s was created", token.id)
         await self._share()

@@ -19,6 +19,7 @@ from coeld.diagnosis.problems import listed
 from coeld.ids import NodeId
 from coeld.sizing.facts import NodeConfig
 from coeld.swarm.events import Effect, Publish, Report, Send
+from coeld.swarm.perception.clocks import Clocks
 from coeld.swarm.perception.flooding import FloodLimit
 from coeld.swarm.perception.gossip import first_record, newer, parcels
 from coeld.swarm.perception.members import FailureDetector, Member
@@ -53,6 +54,7 @@ class Perception:
         self.published = self.me
         """This is `me` as last published; later changes have no version yet."""
         self.membership = FailureDetector(node, config, self._changed)
+        self.clocks = Clocks(2 * config.silence_ms / 1000)
         self.market = self.supply = self.demand = 0
         kinds = "other_swarm", "forged_sender", "stale", "flooded", "twin"
         self.counters = dict.fromkeys(kinds, 0)
@@ -211,12 +213,12 @@ class Perception:
 
         members = self.membership.members
         entries = [self._entry(members[n]) for n in self._beats.advance(now) if n in members]
-        return self._beat_with(tuple(entries))
+        return self._beat_with(tuple(entries), self.clocks.unix_s(now))
 
-    def _beat_with(self, news: tuple[MemberEntry, ...]) -> Beat:
+    def _beat_with(self, news: tuple[MemberEntry, ...], unix_s: int = 0) -> Beat:
         me = self.me
         head = self._config.swarm, me.origin, me.incarnation
-        return Beat(*head, me.seq, self._beats.count, self.view, news)
+        return Beat(*head, me.seq, self._beats.count, self.view, news, unix_s)
 
     def _delta(self, records: tuple[DeviceRecord, ...]) -> Delta:
         return Delta(self._config.swarm, self.me.origin, self.me.incarnation, records)
@@ -290,6 +292,8 @@ class Perception:
                 self._beats.queue.count_duplicate(entry.node)  # this is the common case
             else:
                 self._merge_entry(entry, sender, now)
+        if beat.unix_s and sender in members:
+            self.clocks.hear(sender, beat.unix_s, now)
         if sender in members and self._view.differs(sender, beat.view, now):
             self._ask(sender, self._view.sums(), ())
 

@@ -19,6 +19,8 @@ from lab.waiting import until_async
 from tests.harness.joining import HOST, Device, Home, minted, united
 from tests.harness.seeds import seeds
 
+DAY_S = 86_400
+
 
 async def two_members(house: Home) -> tuple[Device, Device, Token]:
     first = house.device("first").start()
@@ -221,6 +223,55 @@ def test_a_token_expires_on_a_clock_that_stays_in_1970(run, monkeypatch) -> None
         assert swarm_key.read(member.folder).token(token.id).password == ""
 
     run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("others_days", "dated_days"), [((3,), 3), ((-3,), 0), ((3, 3), 3), ((-3, -3), -3), ((0, 9), 0)]
+)
+def test_a_token_lasts_its_lifetime_despite_a_wrong_clock(
+    run, monkeypatch, others_days: tuple[int, ...], dated_days: int
+) -> None:
+    began_s, passed_s = time.time(), 0
+    clock = SimpleNamespace(time=lambda: began_s + passed_s, monotonic=lambda: passed_s)
+    monkeypatch.setattr(tokens, "time", clock)
+
+    async def scenario(house: Home) -> None:
+        nonlocal passed_s
+        member = house.device("member")
+        member.others_s = lambda: [clock.time() + days * DAY_S for days in others_days]
+        token = await minted(member.start())
+        assert token.created_at == int(began_s) + dated_days * DAY_S
+        assert await state_of(member) == "valid"
+        passed_s = DAY_S - 2
+        assert await state_of(member) == "valid"
+        passed_s = DAY_S
+        assert await state_of(member) == "expired"
+
+    run(scenario)
+
+
+def test_only_most_clocks_end_a_token_for_all_members(run, monkeypatch) -> None:
+    async def scenario(house: Home) -> None:
+        ahead, other, _ = await two_members(house)
+        token = await minted(ahead)
+        await other.stop()
+        clock = SimpleNamespace(time=lambda: time.time() + 2 * DAY_S, monotonic=time.monotonic)
+        monkeypatch.setattr(tokens, "time", clock)
+        for others_s, shown, shared in (
+            ([], "expired", "valid"),
+            ([time.time()], "valid", "valid"),
+            ([time.time(), clock.time()], "expired", "expired"),
+        ):
+            ahead.others_s = others_s.copy
+            assert await state_of(ahead, token.id) == shown
+            assert ahead.members.key.token(token.id).state == shared
+
+    run(scenario)
+
+
+async def state_of(member: Device, token_id: str = "") -> str:
+    listed = (await member.post("/tokens/list"))["tokens"]
+    return next(each["state"] for each in listed if token_id in ("", each["id"]))
 
 
 def test_the_public_id_of_a_token_admits_nobody(run) -> None:

@@ -1,4 +1,4 @@
-"""The members' budgets decide the size of large images."""
+"""The members' budgets decide the size of large images, and the verdict says if they reduce it."""
 
 import pytest
 from msgspec.structs import replace
@@ -12,6 +12,7 @@ from coeld.swarm.models.large_images import large_image_limit
 from coeld.wire.demand import Installed, Release
 from coeld.wire.records import DeviceRecord, ModelRecord, read_record
 from tests.harness.towers import E2B, QWEN, SMOLVLM
+from tests.harness.verdicts import status_of, verdict_of
 
 GB = 10**9
 HALF = FULL_HD_PIXELS // 2
@@ -73,3 +74,13 @@ def test_a_member_on_an_older_release_can_continue_every_answer() -> None:
     model = installed()
     older = members(replace(model, large_images=()), 12)
     assert large_image_limit(model, members(model, 12, 12) + older) == (0, False)
+
+
+@pytest.mark.parametrize(("state", "is_said"), [("open", True), ("closed", False)])
+def test_the_verdict_names_an_open_model_whose_images_are_reduced(state: str, is_said) -> None:
+    models = status_of({}).to_json()["models"]
+    row = {"name": "seeing", "kind": "chat", "default": False, "state": state, "disk_bytes": 1}
+    row |= {"devices": [], "running": 0, "waiting": 0, "reduces_images": True}
+    verdict = verdict_of({"models": [*models, row]})
+    assert verdict.state == "ready"
+    assert ("Memory is short, so seeing sees large images" in verdict.summary) == is_said
