@@ -17,7 +17,6 @@ from pathlib import Path
 from statistics import mean
 
 from benchmarks.distributed.pruning import STORE, lab_prefills, pruner_of
-from benchmarks.single.token_fusion import LOST_SHARE_MAX
 from coeld.engine.core.request import Request
 from coeld.engine.model.batch import RowCount
 from coeld.engine.model.threads import use_threads
@@ -28,6 +27,9 @@ from lab.engines.facts import Fact, right_answers
 from lab.engines.held_out import chat, divergence, reference_for
 from lab.engines.long_documents import QUESTIONS, Document, document
 from lab.network import missing
+
+LOST_SHARE_MAX = 0.03
+"""Pruning may lose at most this share of the facts."""
 
 
 class Engine:

@@ -1,6 +1,6 @@
 """Trained Granite in an IQ3 file answers on three daemons, one of which is killed.
 
-GRANITE_IQ3 names the file, which `benchmarks/run file_types FOLDER TEXT --types IQ3_S` makes.
+GRANITE_IQ3 names the file, as `quantized` in lab/models/granite_files.py makes it for IQ3_S.
 """
 
 import os
