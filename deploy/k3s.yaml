@@ -24,7 +24,7 @@ spec:
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
-      maxUnavailable: 100%              # from 0.5.0 on, 1 upgrades node by node
+      maxUnavailable: 100%              # from 0.6.0 on, 1 upgrades node by node
   template:
     metadata:
       labels:

@@ -113,7 +113,7 @@ class Installed(Struct, frozen=True, array_like=True):
     shape: CostShape | None = None
     """Only a chat model has this."""
     store_format: Counter = 0
-    """A chat model's manifest has this format. 0.5.0 sends none, and reads all up to 9."""
+    """A chat model's manifest has this format."""
     large_images: Annotated[tuple[tuple[Counter, Counter], ...], Meta(max_length=16)] = ()
     """Each pair is a limit for large images in pixels, and the bytes that this device needs to
     encode one, or 0 if a small image needs as much. Releases up to 0.6.0 send none."""

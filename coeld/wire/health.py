@@ -106,7 +106,7 @@ class RelapseRecord(Struct, frozen=True, array_like=True):
     unplaced: bool = False
     """Placement takes it only if it cannot do without."""
     deaths: Deaths = ()
-    """These are crashes. A member on 0.5.0 also lists its kills here."""
+    """These are crashes."""
     keeps_slowing: bool = False
     """It is slow again, and no other program is the cause. That is no relapse, only displayed."""
     kills: Deaths = ()

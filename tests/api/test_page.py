@@ -305,9 +305,6 @@ def test_the_list_of_devices_has_the_states_of_coeld_status(url: str, page: Page
         page.goto(url)
         title = page.text_content("#devices .title:has(strong:text('attic')) small")
         assert title.split(" · ")[0] == state
-    del status["devices"]  # as from a member on 0.5.0
-    page.goto(url)
-    assert page.text_content("#devices .title") == "kitchenrunning"
     assert page.complaints == []
 
 

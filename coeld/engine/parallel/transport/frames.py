@@ -53,7 +53,7 @@ from coeld.wire.records import Host, Node, Port
 
 MAGIC: Final = b"CoEL"
 VERSION: Final = 36
-"""Every release since 0.5.0 speaks this version. A message may gain trailing fields with defaults,
+"""The previous release speaks this version too. A message may gain trailing fields with defaults,
 but the tuples in it may not: extend `Forward`, never `Batch`."""
 NUMERICS: Final = 6
 """Identifies the logits, bit for bit. Devices work together only if it is the same, so neither it
