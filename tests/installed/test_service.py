@@ -102,6 +102,26 @@ def test_a_reload_takes_the_new_configuration_unless_it_is_wrong(
     assert machine.run("systemctl", "show", "-p", "MainPID", "coeld.service") == process
 
 
+def test_over_tcp_only_root_and_the_group_need_no_key(machine: Machine, answer: str) -> None:
+    def status(user: str) -> str:
+        program = (
+            "from http.client import HTTPConnection\n"
+            "(link := HTTPConnection('127.0.0.1', 8000)).request('GET', '/v1/models')\n"
+            "print(link.getresponse().status)"
+        )
+        return machine.run("python3", "-c", program, user=user)
+
+    (machine.root / "etc/coeld").mkdir(exist_ok=True)
+    with (machine.root / "etc/coeld/agent.toml").open("a") as settings:
+        settings.write("\n[api]\ntcp_port = 8000\n")
+    machine.run("systemctl", "restart", "coeld.service")
+    machine.run("useradd", "bert")
+    assert [*map(status, ("root", "anna", "bert"))] == ["200", "200", "401"]
+    machine.run("usermod", "-aG", "coeld", "bert")
+    assert status("bert") == "200"
+    machine.run("userdel", "bert")
+
+
 def test_with_a_full_disk_it_serves_on_and_starts_again(machine: Machine, answer: str) -> None:
     machine.run("systemctl", "stop", "coeld.service", "coeld.socket")
     machine.run("mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", "/mnt")
