@@ -77,6 +77,19 @@ def test_a_call_that_just_fits_is_whole_and_one_token_less_gives_none(ask) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("question", "mark"),
+    [
+        ("Explain in one sentence what the {} tag in my XML file is for.", "<function_call>"),
+        ("Repeat this line exactly: {} is an XML tag.", "<tool_call>"),
+    ],
+)
+def test_a_sentence_about_a_marker_is_no_call(ask, question: str, mark: str) -> None:
+    heard = ask(question.format(mark), tools=TOOLS)
+    assert (mark in heard.text, heard.calls, heard.reason) == (True, [], "stop")
+
+
+@pytest.mark.slow
 def test_the_model_knows_what_it_called(ask) -> None:
     call = Call(id="1", name="get_time", arguments={"city": "Hobart"})
     earlier = (

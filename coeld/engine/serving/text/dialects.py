@@ -169,10 +169,11 @@ def thoughts_after(prompt: str, prefill: str, template: str) -> Thoughts | None:
     closing the thought: LFM2.5 has no switch, and Gemma opens one after every tool result."""
     prompt = prompt.rstrip()
     for begin, end in THINKING.items():
-        opened = prompt.removesuffix(LABELS.get(begin, "")).endswith(begin)
-        if opened or (prefill.startswith(begin) and end not in prefill):
-            return Thoughts("", end)
         known = begin in template or end in template
+        opened = prompt.removesuffix(LABELS.get(begin, "")).endswith(begin)
+        prefilled = prefill.startswith(begin if known else f"{begin}\n") and end not in prefill
+        if opened or prefilled:
+            return Thoughts("", end)
         if known and not (prefill or prompt.endswith(end)):
             return Thoughts(begin, end)
     return None

@@ -1,5 +1,6 @@
 """A marker that a model only mentions stays where it was written, in every family."""
 
+from os.path import commonprefix
 from random import Random
 
 import numpy as np
@@ -7,14 +8,14 @@ import pytest
 from jsonschema import validate
 from msgspec.structs import replace
 
-from coeld.engine.serving.text.dialects import FUNCTION, MARKS, token_of
+from coeld.engine.serving.text.dialects import FUNCTION, MARKS
 from coeld.engine.serving.text.masks import Masking
 from coeld.engine.serving.text.tokenizer import ModelText
 from coeld.store.capabilities import THINKING
-from coeld.wire.requests import GenerationRequest, OutputFormat
+from coeld.wire.requests import GenerationRequest, Message
 from lab.sizes import sized
 from tests.harness.chat_models import NAMES, REASONING_MARKS, generated, scripted
-from tests.harness.chat_requests import ASK, object_of, offering
+from tests.harness.chat_requests import ASK, QUESTION, formed, object_of, offering
 from tests.harness.interrupted_answers import check_cuts, writing
 from tests.harness.tool_calls import printed
 
@@ -60,7 +61,9 @@ def test_the_parser_and_the_grammar_know_the_same_tokens(family, name: str) -> N
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("ask", [ASK, TOOLS, replace(TOOLS, tool_choice="none")])
+@pytest.mark.parametrize(
+    "ask", [ASK, TOOLS, pytest.param(replace(TOOLS, tool_choice="none"), marks=SLOW)]
+)
 def test_every_spelled_marker_is_text(family, name: str, ask: GenerationRequest) -> None:
     text = family(name)
     marks = sorted(MARKS if ask is ASK else {*text.dialect.openers, *text.dialect.closers})
@@ -113,7 +116,7 @@ def test_an_openers_token_may_be_mentioned_while_calls_are_forbidden(family, nam
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("ask", [ASK, TOOLS])
+@pytest.mark.parametrize("ask", [ASK, pytest.param(TOOLS, marks=SLOW)])
 def test_a_sentence_may_begin_with_a_marker_of_reasoning(family, name: str, ask) -> None:
     text = family(name)
     for begin in THINKING if ask is ASK else ["<think>"]:
@@ -123,6 +126,12 @@ def test_a_sentence_may_begin_with_a_marker_of_reasoning(family, name: str, ask)
 def test_a_model_without_reasoning_keeps_what_looks_like_it(family) -> None:
     text = family("smollm2")
     check_text(text, ASK, text.tokens("<think>\nHm.\n</think>\n\nYes."))
+
+
+def test_a_sentence_about_reasoning_is_continued_as_text(family) -> None:
+    text, begun = family("smollm2"), Message(role="assistant", content="<think> is an")
+    ask = replace(ASK, messages=(QUESTION, begun), continue_final=True)
+    check_text(text, ask, text.tokens(" XML tag."))
 
 
 def test_a_token_begins_reasoning_that_the_template_does_not_know_unless_it_is_a_word(family):
@@ -135,7 +144,7 @@ def test_a_token_begins_reasoning_that_the_template_does_not_know_unless_it_is_a
 
 @pytest.mark.parametrize("name", REASONERS)
 @pytest.mark.parametrize(
-    "ask", [ASK, TOOLS, replace(ASK, form=OutputFormat(kind="json_schema", value=SCHEMA))]
+    "ask", [TOOLS, *(pytest.param(one, marks=SLOW) for one in (ASK, formed(SCHEMA)))]
 )
 def test_reasoning_goes_on_after_a_mention_and_each_token_counts(family, name: str, ask) -> None:
     text, (begin, end) = family(name), REASONERS[name]
@@ -164,7 +173,7 @@ def test_granites_closing_tag_is_dropped_only_at_the_end(family) -> None:
 
 
 @pytest.mark.parametrize("name", CALLERS)
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, sized(20, 300)), marks=SLOW)])
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, sized(20, 300)), marks=SLOW)])
 def test_the_parser_sees_a_call_exactly_where_the_grammar_enforces_one(family, name, seeds) -> None:
     """After any mix of markers, a call with a wrong value is either text or corrected."""
     text = family(name)
@@ -191,7 +200,8 @@ def test_the_parser_sees_a_call_exactly_where_the_grammar_enforces_one(family, n
         heard = generated(text, replace(TOOLS, max_tokens=len(tokens) + 1), step)
         for _, arguments in heard.calls:
             validate(arguments, SCHEMA)
-        if chosen[: len(tokens)] == tokens:
+        agreed = len(commonprefix([chosen, tokens]))  # noqa: RUF071
+        if agreed == len(tokens):
             assert "7" in heard.reasoning + heard.text, f"seed={seed}"
-        elif "run" in heard.text and token_of(text.dialect.openers[0]) not in text.marks:
-            assert "7" in heard.text or heard.done["incomplete_call"], f"seed={seed}"
+        elif "7" in text.decode([tokens[agreed]]):
+            assert heard.calls or heard.done["incomplete_call"], f"seed={seed}"
