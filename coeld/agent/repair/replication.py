@@ -16,6 +16,7 @@ from coeld.agent.repair.file_check import Damage
 from coeld.agent.support.http_client import HttpPeer
 from coeld.agent.support.tasks import aligned_delay_s
 from coeld.agent.weights.adoption import adopt
+from coeld.agent.weights.copies import Copies, find_copies
 from coeld.agent.weights.exchange import fetch, fetch_manifest, lacking
 from coeld.agent.weights.library import Library
 from coeld.agent.weights.transfers import Transfers
@@ -63,6 +64,15 @@ class Replication:
         """Returns whether another device has the model, and the last attempt has not failed."""
         served = self._node.residency.models.get(name)
         return bool(served and self._transfers.holders(served)) and name not in self._retry_at_s
+
+    async def copies(self, name: str) -> Copies:
+        """Asks the other members what they have of a model. Raises ModelError, OSError."""
+        own, served = self._own(name), self._node.residency.models.get(name)
+        is_another = own and served and loses_name(own, served)
+        if (wanted := own if is_another else served or own) is None:
+            return Copies()
+        holders = self._transfers.holders(wanted)
+        return await find_copies(self._library.store_view(), own, wanted, holders)
 
     def lost_files(self) -> list[Damage]:
         """Returns one file of each model that lacks some which cannot be fetched."""

@@ -1,9 +1,10 @@
 """Serves the blobs that this device has, and fetches those that it needs from its peers.
 
 It uses HTTP/1.1, which has range requests and works with curl: `GET /blobs/<sha256>` with an
-optional `Range: bytes=N-`, and `GET /manifests/<model hash>?name=<name>`. Transfers have their own
-connections, so that a long one never delays activations. Under a rate limit (`rate.py`) a blob is
-sent in small pieces, so that it does not fill the link's queues.
+optional `Range: bytes=N-`, `GET /manifests/<model hash>?name=<name>`, and likewise `GET /files/`
+for the blobs that a store has of a model (`copies.py`). Transfers have their own connections, so
+that a long one never delays activations. Under a rate limit (`rate.py`) a blob is sent in small
+pieces, so that it does not fill the link's queues.
 
 A fetch asks all holders at once, over a few persistent connections each. What has arrived is in the
 store's `partial/<sha256>.part` and is continued by whoever comes next: after a lost connection,
@@ -33,6 +34,7 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, TypeVar
 
+import msgspec
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
@@ -40,6 +42,7 @@ from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from coeld.agent.support.http_client import HttpConnection, HttpPeer, request
+from coeld.agent.weights import copies
 from coeld.agent.weights.rate import Rate
 from coeld.errors import BadModelFile, DiskFull, FetchFailed, ModelError, UnknownModel
 from coeld.host.disk_threads import entered, finish_in_thread
@@ -89,6 +92,7 @@ class BlobServer:
             routes=[
                 Route("/blobs/{name}", self._blob, methods=["GET"]),
                 Route("/manifests/{name}", self._manifest, methods=["GET"]),
+                Route(f"{copies.PATH}/{{name}}", self._files, methods=["GET"]),
             ]
         )
 
@@ -107,6 +111,15 @@ class BlobServer:
             with contextlib.suppress(BadModelFile, UnknownModel):
                 manifest = self._store.version(name, wanted)
                 return Response(manifest.to_json(), media_type="application/json")
+        return PlainTextResponse("no such model here", 404)
+
+    async def _files(self, request: Request) -> Response:
+        wanted = ModelHash(request.path_params["name"])
+        name = request.query_params.get("name", "")
+        with contextlib.suppress(ModelError, OSError):
+            async with self._readers:
+                found = await asyncio.to_thread(copies.inventory, self._store.view(), name, wanted)
+            return Response(msgspec.json.encode(found), media_type="application/json")
         return PlainTextResponse("no such model here", 404)
 
     async def _blob(self, request: Request) -> Response:
