@@ -5,7 +5,7 @@ uvicorn has no public way to do that, so this module uses its internals (`H11Pro
 """
 
 import asyncio
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import uvicorn
 from starlette.applications import Starlette
@@ -19,11 +19,24 @@ KEEP_ALIVE_S: Final = int(KEEP_S) + 5
 
 
 class SocketProtocol(H11Protocol):
-    """Lets a route tune its connection, as `socket` in the state of its scope."""
+    """Lets a route tune its connection, as `socket` in the state of its scope. Closes the
+    connection of a request that is cancelled, as all are when the daemon stops."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self.app_state = {"socket": transport.get_extra_info("socket")}
+        self.app = self._serve
+
+    async def _serve(self, *asgi: Any) -> None:
+        """uvicorn would take the cancellation for a bug, log a traceback and answer 500."""
+        cycle, task = self.cycle, asyncio.current_task()
+        try:
+            await self.config.loaded_app(*asgi)
+        except asyncio.CancelledError:
+            if not (task and task.cancelling()):
+                raise
+            cycle.disconnected = True
+            self.transport.close()
 
 
 class HttpAdapter:
