@@ -1,18 +1,22 @@
 """Finds whether a model fits some devices, how fast it decodes, and how many would hold it."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
 from msgspec import structs
 
-from coeld.importing.sources.catalogue import CatalogueEntry, listed_files, lookup
+from coeld.errors import ModelError
+from coeld.importing.sources.catalogue import CatalogueEntry, catalogue, listed_files, lookup
 from coeld.planning.fleet import DEVICES_MAX, Machine
 from coeld.planning.forecast import SSD_MB_PER_S, Workload, forecast, lacking
 from coeld.planning.shape import ShapeFile, parse_shape
 from coeld.planning.toml_file import shipped
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.kv_bits import KvBits, chosen_kv_bits
+from coeld.store.encoders import Encoders
+from coeld.store.store import Store
 
 ONE_USER: Final = Workload()
 
@@ -34,6 +38,16 @@ def catalogue_demand(entry: CatalogueEntry, slices: int | None = None) -> ModelD
         return replace(shape.demand(entry.bits, slices=slices), name=entry.name)
     demand = shape.quantized_demand(entry.quant, slices, published_bytes(entry))
     return replace(demand, name=entry.name, draft_head_bytes=entry.draft_head_bytes)
+
+
+def encoder_memory(store: Store) -> dict[str, int]:
+    """Return the bytes of memory for each embedding model and reranker, installed or listed."""
+    sizes = {entry.name: entry.memory_bytes for entry in catalogue() if entry.kind != "chat"}
+    encoders = Encoders(store)
+    for name in encoders.names():
+        with suppress(ModelError):
+            sizes[name] = encoders.manifest(name).memory_bytes
+    return sizes
 
 
 def smaller_file(

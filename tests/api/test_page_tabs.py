@@ -284,7 +284,7 @@ def test_seven_answers_in_two_tabs_take_turns_without_an_alarm(new_tab: NewTab) 
     polls = (
         "performance.getEntries().filter((one) => one.responseStatus && /status/.test(one.name))"
     )
-    wait_for(first, f"{polls}.length > 3", within_s=20)
+    wait_for(first, f"{polls}.length > 3")
     assert not any(tab.is_visible("#origin-lost") or tab.is_visible("#verdict") for tab in tabs)
     tabs[1].close()
     wait_for(first, "document.querySelector('.reasoning p').textContent === '6'")

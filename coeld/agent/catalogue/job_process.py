@@ -5,7 +5,8 @@ lines of JSON: any `progress`, then `done` or `error`. It is interrupted when th
 
     install   {store, reserve_bytes, name, source, trusted, socket, first_contact_s}
               progress {stage, completed, total}; notice {text}; waiting {text}; done {}
-    predict   {store, status}  done {fits: {name: as in `coeld model list --json`}}
+    predict   {store, status}  done {fits: {name: as in `coeld model list --json`},
+              encoders: {name: bytes of memory}}
 """
 
 import os
@@ -32,7 +33,7 @@ from coeld.importing.sources.catalogue import catalogue, lookup
 from coeld.importing.sources.hub_reference import parse_reference
 from coeld.importing.sources.pacing import DownloadLimits
 from coeld.importing.sources.resolve import ModelSource
-from coeld.planning.fit import catalogue_demand, named_fit
+from coeld.planning.fit import catalogue_demand, encoder_memory, named_fit
 from coeld.planning.fleet import swarm_machines
 from coeld.store.damage import needs_repair
 from coeld.store.store import Store
@@ -93,7 +94,7 @@ def _predict(store: Store, status: DaemonStatus) -> dict[str, Any]:
         with suppress(ModelError):
             demands[name] = store.manifest(name).demand()
     fits = {name: named_fit(name, demand, machines, requantize) for name, demand in demands.items()}
-    return {"fits": fits}
+    return {"fits": fits, "encoders": encoder_memory(store)}
 
 
 def _interrupt_when_closed(link: LineSocket) -> None:

@@ -10,9 +10,11 @@ from typing import Any, Final
 from coeld.agent.shared_state.alias_file import read_aliases
 from coeld.errors import CoeldError, ModelError
 from coeld.host.daemon_client import get_status
+from coeld.host.memory import read_memory
 from coeld.importing.sources.catalogue import CatalogueEntry, catalogue
-from coeld.planning.fit import catalogue_demand, devices_needed, named_fit
-from coeld.planning.fleet import DEVICES_MAX, Machine
+from coeld.planning.encoder_fit import encoder_fit, free_here, free_in_swarm
+from coeld.planning.fit import catalogue_demand, devices_needed, encoder_memory, named_fit
+from coeld.planning.fleet import DEVICES_MAX
 from coeld.planning.forecast import LONG_PROMPT_TOKENS, Workload
 from coeld.settings.config import Config, load
 from coeld.sizing.facts import ModelDemand
@@ -39,6 +41,7 @@ LEGEND: Final = f"""\
 devices: how many devices like this one hold the whole model in memory.
 from disk: the model runs, but reads some experts from disk, which is slower.
 short: the memory budgets (memory.budget_mb) are too small by this much.
+  For embeddings and reranking, the free memory counts instead.
 tok/s: decode speed after a short prompt; `coeld status` shows the measured one.
 prefill: time until the first token, for a new prompt of {LONG_PROMPT_TOKENS:,} tokens.
 * untested with its trained weights; only generated weights have been run."""
@@ -49,7 +52,7 @@ def list_models(store: Store, args: argparse.Namespace) -> None:
     with suppress(CoeldError):
         config = load(args.config)
         status = get_status(socket_of(args), STATUS_S)
-    predict, kinds = _predictor(config, status), (store, Encoders(store))
+    predict, kinds = _predictor(store, config, status), (store, Encoders(store))
     installed = [_installed(store, kept, name, predict) for kept in kinds for name in kept.names()]
     names = {row["name"] for row in installed}
     swarm_models = status.models if status else []
@@ -96,37 +99,26 @@ def _alias(alias: Alias, chosen: FallbackStatus | None) -> Row:
     return row | {"answering": chosen.answering, "reason": chosen.reason} if chosen else row
 
 
-def _predictor(config: Config, status: DaemonStatus | None) -> Predict:
+def _predictor(store: Store, config: Config, status: DaemonStatus | None) -> Predict:
     device, swarm, requantize = hardware(config, status)
+    sizes = encoder_memory(store)
+    here_bytes = free_here(status, sizes) if status else read_memory().available_bytes
+    swarm_bytes = free_in_swarm(status, sizes) if status else here_bytes
 
     def predict(name: str, demand: ModelDemand | int) -> Row:
-        needed: int | None = 1
-        if isinstance(demand, ModelDemand):
-            needed = devices_needed(demand, device, Workload().context_tokens)
+        if isinstance(demand, int):
+            return {
+                "device": encoder_fit(demand, here_bytes),
+                "swarm": encoder_fit(demand, swarm_bytes) if swarm else None,
+                "devices_needed": 1,
+            }
         return {
-            "device": _fit(name, demand, [device], requantize),
-            "swarm": _fit(name, demand, swarm, requantize) if swarm else None,
-            "devices_needed": needed,
+            "device": named_fit(name, demand, [device], requantize),
+            "swarm": named_fit(name, demand, swarm, requantize) if swarm else None,
+            "devices_needed": devices_needed(demand, device, Workload().context_tokens),
         }
 
     return predict
-
-
-def _fit(
-    name: str, demand: ModelDemand | int, machines: Sequence[Machine], requantize: bool
-) -> Row:
-    if isinstance(demand, ModelDemand):
-        return named_fit(name, demand, machines, requantize)
-    missing = max(0, demand - max(machine.budget_bytes for machine in machines))
-    return {
-        "fits": not missing,
-        "missing_bytes": missing,
-        "offloading": False,
-        "requantized": False,
-        "tokens_per_s": None,
-        "long_prompt_s": None,
-        "smaller": None,
-    }
 
 
 def _installed(store: Store, shelf: Store | Encoders, name: str, predict: Predict) -> Row:
