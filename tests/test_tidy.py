@@ -72,7 +72,7 @@ IMPURE_MODULES = {
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__", "breakpoint"}
 HEAVY = ("numpy", "onnxruntime", "onnx", "gguf", "tokenizers", "huggingface_hub")
 ENGINE = "coeld.engine.__main__"
-NOT_IN_ENGINE = ("onnxruntime", "PIL", "asyncio", "cryptography", "llguidance")
+NOT_IN_ENGINE = ("onnxruntime", "PIL", "asyncio", "cryptography", "llguidance", "jsonschema")
 FOR_IMPORTS = ("onnx", "ml_dtypes", "gguf", "huggingface_hub", "torch", "transformers", "pandas")
 AGENT_SIDE = (
     "coeld.agent.process",

@@ -317,13 +317,13 @@ class Done(Struct, frozen=True, kw_only=True, tag_field="ev", tag="done"):
     reasoning_budget_reached: bool = False
     """The reasoning was closed before the model had finished it."""
     repeats: bool = False
-    """It repeated itself, and was cut off or, within a schema, led out of the loop."""
+    """It was cut off because it only repeated itself."""
     context_limit: str = ""
     """If the answer filled the context, this says whose limit that is, and what helps."""
     stop_sequence: str | None = None
     """This stop string ended the answer."""
     incomplete_call: bool = False
-    """The output was cut off after a tool call had begun, so no call was delivered."""
+    """A tool call was cut off, malformed or against its schema, so no call was delivered."""
     dropped_messages: int = 0
     """`GenerationRequest.truncate` removed this many messages."""
     dropped_files: int = 0

@@ -13,19 +13,19 @@ from typing import Final, TypeVar
 from coeld.engine.core.boundary import RequestBoundary
 from coeld.engine.model.progress import PROGRESS
 from coeld.engine.serving.replies import Reply
-from coeld.engine.serving.text.background import Task, TaskThread
+from coeld.engine.serving.text.background import QueuedTask, TaskThread
 from coeld.wire.deaths import WorkItem
 
 T = TypeVar("T")
 
 PREPARING: Final = TaskThread("prepare")
 """This compiles grammars, and tokenizes large inputs."""
-DECODING: Final = TaskThread("images")
-"""This only waits for the worker that decodes images. That worker may be busy encoding for many
-seconds, which must not hold up PREPARING."""
-CHECKING: Final = TaskThread("checks")
-"""This only waits for the worker that checks finished values, so no answer's end waits for another
-request's grammar."""
+DECODING: Final = TaskThread("images", only_waits=True)
+"""This calls the worker that decodes images. That worker may be busy encoding for many seconds,
+which must not hold up PREPARING."""
+CHECKING: Final = TaskThread("checks", only_waits=True)
+"""This calls the worker that checks finished values, so no answer's end waits for another request's
+grammar."""
 SMALL_REQUEST_BYTES: Final = 64 << 10
 """Tokenizing an input of up to this size is a short step."""
 
@@ -47,10 +47,11 @@ class Steps:
     schedule: Callable[[Callable[[], None]], None]
     """It queues a call for the scheduler's thread."""
 
-    def run(self, step: Callable[[], object]) -> None:
+    def run(self, step: Callable[[], object], only_waits: bool = False) -> None:
         """Run a step on this thread. Templates, tokenizers and grammars count no progress."""
         if not self.reply.cancelled.is_set():
-            with RequestBoundary(self.reply.fail, self.work), PROGRESS.waiting():
+            work = () if only_waits else (self.work,)
+            with RequestBoundary(self.reply.fail, *work), PROGRESS.waiting():
                 step()
 
     def run_on(
@@ -70,7 +71,8 @@ class Steps:
         def hand_over() -> None:
             self.schedule(partial(self.run, partial(then, step())))
 
-        thread.submit(Task(partial(self.run, hand_over), self.reply.cancelled, size_bytes, is_due))
+        run = partial(self.run, hand_over, thread.only_waits)
+        thread.submit(QueuedTask(run, self.reply.cancelled, size_bytes, is_due))
 
     def prepare(
         self,

@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Callable
+from contextlib import nullcontext
 from contextvars import ContextVar
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -19,7 +20,7 @@ _STARTING: Final = threading.Lock()
 """The stack size is a setting of the whole process."""
 
 
-class Task(NamedTuple):
+class QueuedTask(NamedTuple):
     run: Callable[[], None]
     """It must not raise."""
     cancelled: threading.Event
@@ -32,12 +33,14 @@ class TaskThread:
     """Runs one task at a time, which bounds their memory. The smallest goes first, so a small task
     waits for at most one large one. The first task starts the thread."""
 
-    def __init__(self, name: str) -> None:
-        self._name, self._is_started = name, False
-        self._tasks: list[Task] = []
+    def __init__(self, name: str, only_waits: bool = False) -> None:
+        """A thread that `only_waits` for a worker process can neither hang nor crash the engine, so
+        the agent does not watch it."""
+        self._name, self.only_waits, self._is_started = name, only_waits, False
+        self._tasks: list[QueuedTask] = []
         self._changed = threading.Condition()
 
-    def submit(self, task: Task) -> None:
+    def submit(self, task: QueuedTask) -> None:
         """Raises Overloaded."""
         with self._changed:
             if not self._is_started:
@@ -57,11 +60,11 @@ class TaskThread:
         while True:
             task = self._take()
             _CANCELLED.set(task.cancelled)
-            with PROGRESS.step():
+            with nullcontext() if self.only_waits else PROGRESS.step():
                 task.run()
             del task  # it would keep a closed model in memory
 
-    def _take(self) -> Task:
+    def _take(self) -> QueuedTask:
         with self._changed:
             due = self._changed.wait_for(lambda: [task for task in self._tasks if task.is_due()])
             self._tasks.remove(task := min(due, key=attrgetter("size_bytes")))

@@ -8,6 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from coeld.engine.model.progress import PROGRESS
 from coeld.engine.serving.vision import encoder as encoding
 from coeld.engine.serving.vision.clips import Clip
 from coeld.engine.serving.vision.encoder import VisionEncoder
@@ -19,6 +20,7 @@ from coeld.wire.ipc.commands import TokenizePrompt
 from coeld.wire.ipc.events import ChunksDone
 from coeld.wire.requests import Done, GenerationRequest, Message, OutputFormat
 from lab.models.tiny_vision import IMAGES, write_seeing
+from lab.waiting import until
 from tests.harness.engine_options import OPTIONS
 from tests.harness.job_engine import Engine
 from tests.harness.open_models import opened
@@ -43,6 +45,7 @@ def test_a_grammar_is_compiled_while_another_requests_image_is_decoded(store, mo
     engine.start("regex", OutputFormat(kind="regex", value="a"))
     assert isinstance(engine.end_of("regex"), Done)
     assert not engine.payloads("image")
+    until(lambda: not PROGRESS.report())  # else a long wait for the worker would count as a hang
     go_on.set()
     assert isinstance(engine.end_of("image"), ChunksDone)
 
