@@ -144,7 +144,7 @@ ROUTES: dict[str, Bodies] = {
     "DELETE /v1/responses/{id}": nothing,
     "DELETE /api/delete": names,
     **_each("POST", "/api/show /api/copy /api/create /api/blobs/{digest} /keys /pair", names),
-    **_each("POST", "/api/pull /invite /join /leave /remove /links/accept", refused),
+    **_each("POST", "/api/pull /copies /invite /join /leave /remove /links/accept", refused),
     **_each("POST", "/tokens/create /tokens/list /tokens/revoke /pause /resume", refused),
     **_each("POST", "/v1/embeddings /api/embed /api/embeddings", embed),
     **_each("POST", "/v1/rerank /v2/rerank /rerank /v1/reranking /reranking", rerank),

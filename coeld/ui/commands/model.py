@@ -33,6 +33,7 @@ from coeld.swarm.table.aliases import (
 from coeld.ui.arguments import store_of, store_option
 from coeld.ui.client import POLL_S, socket_of
 from coeld.ui.models.install import add_download_arguments, install_with_progress
+from coeld.ui.models.last_copy import checked_copies
 from coeld.ui.models.names import stored_name, stored_names
 from coeld.ui.models.new_alias import new_alias
 from coeld.ui.models.precision import (
@@ -43,7 +44,7 @@ from coeld.ui.models.precision import (
 from coeld.ui.models.saved_prompts import deleting_prompts
 from coeld.wire.defaults import NO_DEFAULTS, PARAMETERS
 from coeld.wire.demand import Alias
-from coeld.wire.status import ModelStatus
+from coeld.wire.status import DaemonStatus, ModelStatus
 
 SOURCES: Final = (
     "NAME[:TYPE] from `coeld model list`, [hf:]ORG/NAME[@REVISION][:QUANT], a Hugging Face URL, a "
@@ -108,7 +109,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--unfinished", action="store_true", help="only what an interrupted `add` has left"
     )
     how = remove.add_mutually_exclusive_group()
-    how.add_argument("--force", action="store_true", help="even if it has an alias")
+    how.add_argument(
+        "--force", action="store_true", help="even if it has an alias, or is the swarm's last copy"
+    )
     how.add_argument(
         "--everywhere", action="store_true", help="from all members, also those that are away"
     )
@@ -282,28 +285,33 @@ def _remove_model(args: argparse.Namespace, store: Store, aliases: list[Alias]) 
     args.name = find_name(args.name, remains) or stored_name(store, args.name)
     check_unaliased(args.name, aliases, ", or add --force")
     kept = Encoders(store) if args.name in Encoders(store).names() else store
+    is_installed = not args.unfinished and args.name in kept.names()
+    copies = checked_copies(args, store, _daemons_status(args, store)) if is_installed else None
     if args.unfinished or args.name in remains:
         remove_unfinished(store, args.name)
         print(f"removed the unfinished import of {args.name} ({size_text(remains[args.name])})")
-        if args.unfinished or args.name not in kept.names():
+        if not is_installed:
             return
     if _is_answering(args, store):
         print(f"waiting for the answers of {args.name} to end", file=sys.stderr, flush=True)
         while _is_answering(args, store):
             time.sleep(POLL_S)
+        copies = checked_copies(args, store, _daemons_status(args, store))
     row = _daemons_rows(args, store).get(args.name)
-    holders = row.devices if row else []
+    is_listed_elsewhere = len(row.devices) > 1 if row else copies is not None
     if isinstance(kept, Encoders):
         kept.decline(args.name)
     with deleting_prompts(args, store, args.name):
         kept.remove(args.name)
-    if len(holders) < 2:
+    if not is_listed_elsewhere:
         set_own_defaults(store, args.name, NO_DEFAULTS)
     print(f"removed {args.name} from {store.root}")
-    if len(holders) > 1:
+    if row and is_listed_elsewhere:
         returns = "" if isinstance(kept, Encoders) else RETURNS
         words = "coeld", "model", "rm", args.name, "--everywhere", *_daemon_option(args)
-        print(f"Other devices still have it{returns}. To remove it from all:", file=sys.stderr)
+        is_whole = copies and copies.is_complete_elsewhere
+        left = f"still have it{returns}" if is_whole else "list it, but may lack some of its files"
+        print(f"Other devices {left}. To remove it from all:", file=sys.stderr)
         print(f"    {shlex.join(words)}", file=sys.stderr)
 
 
@@ -323,8 +331,13 @@ def _is_answering(args: argparse.Namespace, store: Store) -> bool:
 
 def _daemons_rows(args: argparse.Namespace, store: Store) -> dict[str, ModelStatus]:
     """Return what this store's daemon says about each model; nothing if none runs."""
+    status = _daemons_status(args, store)
+    return {row.name: row for row in status.models} if status else {}
+
+
+def _daemons_status(args: argparse.Namespace, store: Store) -> DaemonStatus | None:
     with suppress(CoeldError):
         status = daemon_status(socket_of(args))
         if status and Path(status.agent.store_dir).resolve() == store.root.resolve():
-            return {row.name: row for row in status.models}
-    return {}
+            return status
+    return None

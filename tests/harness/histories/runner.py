@@ -342,7 +342,7 @@ class Runner:
 
         def add() -> None:
             if name in store.names():  # a copy that the model does not count on
-                board.coeld("model", "rm", name)
+                board.coeld("model", "rm", name, "--force")
             board.coeld("model", "add", str(file))
 
         eventually(add)  # the daemon may hold the store's lock
@@ -350,7 +350,7 @@ class Runner:
         self._blobs[name] = {path.name: path.read_bytes() for path in paths}
 
     def model_rm(self, board: Board, name: str) -> None:
-        eventually(lambda: board.coeld("model", "rm", name))
+        eventually(lambda: board.coeld("model", "rm", name, "--force"))
 
     def model_delete(self, board: Board, name: str) -> None:
         code = board.over_tcp("DELETE", "/api/delete", {"model": name})

@@ -101,6 +101,7 @@ def manage_swarm(client: RecordingClient, other: RecordingClient) -> None:
     _wait_until_united(first, second)
     _watch(client)
     client.post("/links/accept", {})
+    client.post("/copies", {"model": "tiny"})
     other.post("/leave", {})
     second.wait(lambda status: not _is_encrypted(status))
     client.post("/remove", {"device": "lost", "gone": True, "unknown": True, "yes": True})

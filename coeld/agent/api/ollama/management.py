@@ -21,6 +21,7 @@ from coeld.agent.api.ollama.modelfile import NO_UPLOADS, read_create
 from coeld.agent.api.ollama.models import ModelBody, name_in
 from coeld.agent.api.openai.request import read
 from coeld.agent.api.server.gate import RESTRICTED
+from coeld.agent.api.server.local import local_route
 from coeld.agent.api.streaming import ALIVE_S, STREAMED
 from coeld.agent.catalogue.alias_rows import alias_rows
 from coeld.agent.catalogue.installer import Installation, Installer, run_job
@@ -71,6 +72,7 @@ class Management:
             Route("/api/delete", self._delete, methods=["DELETE"]),
             Route("/catalogue", self._catalogue),
             Route("/catalogue/fits", self._predictions),
+            local_route("/copies", self._copies),
         ]
 
     async def _pull(self, request: Request) -> Response:
@@ -173,6 +175,11 @@ class Management:
         elif not await self._installer.discard(installed_name(wanted) or name):
             raise self._models.unknown(wanted)
         return Response()
+
+    async def _copies(self, body: Any) -> dict[str, Any]:
+        """`coeld model rm` asks this before it deletes this device's copy."""
+        await self._models.rescan()
+        return structs.asdict(await self._models.replication.copies(str(body["model"])))
 
     async def _catalogue(self, request: Request) -> Response:
         await self._models.refresh()
