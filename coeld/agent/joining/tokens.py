@@ -26,7 +26,7 @@ from coeld.swarm.table.replication import with_rows
 from coeld.trust import join_token, swarm_key
 from coeld.trust.join_token import VALID_S, VALID_S_MAX, Token
 from coeld.trust.swarm_key import SwarmKey
-from coeld.wire.shared_table import SharedTable
+from coeld.wire.shared_table import SharedTable, TokenRecord
 
 log = logging.getLogger(__name__)
 
@@ -63,8 +63,9 @@ class Tokens:
             return None
         now, running = self.now(), time.monotonic()
         self._first_seen = {r.id: self._first_seen.get(r.id, running) for r in key.tokens}
-        is_confirmed = bool(self._clocks()) or not self._state.roster.members
-        final, doubtful = [], []
+        is_alone = self._state.session is not None and not self._state.roster.members
+        is_confirmed = is_alone or bool(self._clocks())
+        final, doubtful = list[TokenRecord](), list[TokenRecord]()
         for record in (each for each in key.tokens if each.state == "valid"):
             held_s = running - self._first_seen[record.id]
             if held_s >= record.expires_at - record.created_at:

@@ -269,6 +269,22 @@ def test_only_most_clocks_end_a_token_for_all_members(run, monkeypatch) -> None:
     run(scenario)
 
 
+def test_a_new_device_whose_clock_is_ahead_ends_no_token(run, monkeypatch) -> None:
+    """It has the key before it has heard of any member."""
+
+    async def scenario(house: Home) -> None:
+        member, new = house.device("member"), house.device("new")
+        token = await minted(member.start())
+        swarm_key.write(new.folder, member.members.key)
+        await member.stop()
+        clock = SimpleNamespace(time=lambda: time.time() + 2 * DAY_S, monotonic=time.monotonic)
+        monkeypatch.setattr(tokens, "time", clock)
+        assert await state_of(new.start()) == "expired"
+        assert new.members.key.token(token.id).state == "valid"
+
+    run(scenario)
+
+
 async def state_of(member: Device, token_id: str = "") -> str:
     listed = (await member.post("/tokens/list"))["tokens"]
     return next(each["state"] for each in listed if token_id in ("", each["id"]))
