@@ -1,12 +1,13 @@
 """The page's key dialog, swarm panel and catalogue recover from errors, and keep the focus."""
 
+import json
 from collections.abc import Iterator
 
 import pytest
 
 from lab.daemons.driver import free_ports
 from tests.fakes.agents import Device
-from tests.harness.fake_device import serving_device
+from tests.harness.fake_device import coeld, serving_device
 from tests.harness.page import PHONE, Browser, Page, new_page, wait_for
 
 pytestmark = pytest.mark.swarm
@@ -67,6 +68,22 @@ def test_a_declined_download_keeps_the_focus(page: Page) -> None:
     page.keyboard.press("Enter")
     wait_for(page, "window.asked")
     assert page.evaluate("document.activeElement.ariaLabel") == "Install gpt-oss-120b"
+
+
+@pytest.mark.slow
+def test_the_page_and_the_command_say_that_encoders_fit_beyond_the_budget(
+    device: Device, page: Page
+) -> None:
+    """The device's budget for weights is 1 MB."""
+    store = str(device.settings["device"]["store_dir"])
+    listed = json.loads(coeld(device, "model", "list", "--json", "--store", store).stdout)
+    encoders = {row["name"]: row["device"] for row in listed["available"] if "kind" in row}
+    assert len(encoders) >= 3
+    page.goto(URL)
+    page.click("#show-catalogue")
+    wait_for(page, FITS)
+    for name, fit in encoders.items():
+        assert (fit["fits"], page.text_content(f"[data-model='{name}'] .fit")) == (True, "Fits")
 
 
 @pytest.mark.slow

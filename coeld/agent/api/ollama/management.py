@@ -30,6 +30,7 @@ from coeld.agent.support.tasks import wait_at_most
 from coeld.errors import BadModelFile, BadRequest, ModelError, UnsupportedModel
 from coeld.importing.sources.catalogue import CatalogueEntry, catalogue
 from coeld.importing.sources.names import alias_name, installed_name, parse_alias
+from coeld.planning.encoder_fit import encoder_fit, free_in_swarm
 from coeld.swarm.table.aliases import check_defaults, check_free, check_unaliased, inherited
 from coeld.wire.status import DaemonStatus
 
@@ -201,7 +202,7 @@ class Management:
         )
 
     async def _predictions(self, _: Request) -> Response:
-        """Predict each chat model's fit on this swarm. That takes seconds, so it is cached."""
+        """Predict each model's fit on this swarm. Chat models take seconds, so they are cached."""
         async with self._predicting:
             status = await self._status()
             members = [
@@ -215,8 +216,10 @@ class Management:
                     "store": str(self._models.library.root),
                     "status": status.to_json(),
                 }
-                self._fits = basis, (await run_job(order))["fits"]
-        return JSONResponse(self._fits[1])
+                self._fits = basis, await run_job(order)
+        chat, sizes = self._fits[1]["fits"], self._fits[1]["encoders"]
+        free_bytes = free_in_swarm(status, sizes)
+        return JSONResponse({name: encoder_fit(sizes[name], free_bytes) for name in sizes} | chat)
 
 
 async def _refuse_upload(_: Request) -> Response:
