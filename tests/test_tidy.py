@@ -53,6 +53,7 @@ CORE = (
     HEALTH_RULES,
     "slot",
     "snapshot",
+    "view",
     "summary",
 )
 POLICIES = ("swarm.models", "swarm.storage", "swarm.table")

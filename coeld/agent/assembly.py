@@ -21,6 +21,7 @@ from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.agent.repair.relapse_file import RelapseFile
 from coeld.agent.repair.self_repair import SelfRepair
 from coeld.agent.support.account_check import AccountCheck
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.weights.transfers import Transfers
 from coeld.diagnosis.releases import protocol_split
 from coeld.host.cgroups import core_share, cpu_mask, usable_cores
@@ -38,6 +39,7 @@ from coeld.swarm.events import (
     MessageReceived,
     ModelEvent,
     NeighbourLost,
+    RelapsesRead,
     ResourcesSampled,
     Tick,
 )
@@ -91,16 +93,17 @@ class Parts:
         relapses = await asyncio.to_thread(self.relapses.read)
         await self.bus.start()
         node = _node_config(self.reach, device.name, self.bus.port)
-        self.node = Node(me, incarnation, node, rng)
-        self.node.relapses.restore(*relapses)
+        self.core = Node(me, incarnation, node, rng)
+        """Only `deliver` and the driver call it."""
+        self.node = NodeWatch(self.core.view)
+        self.deliver(RelapsesRead(*relapses))
         self.gossip = GossipFeed(self.node)
-        self.bus.name_of = self.node.perception.name_of
+        self.bus.name_of = lambda other: self.node.view.devices.name_of(other)
         self.mdns = await in_state_thread(
             _shared_name, config, device.where, self.node, self.deliver
         )
         options = _engine_options(self.reach, me, device.where)
         self.engine = EngineClient(options, self.deliver, engine_command)
-        self.node.health = self.engine.health
         self.weights = Transfers(self.engine, self.node, config, self.reach.peer)
         replica = self.members.replica
         self.table_route = self.members.replicate(me, self.reach.peer)
@@ -141,7 +144,9 @@ class Parts:
             self.device.dropped_messages += 1
             return
         if isinstance(event, ModelEvent):  # a request does not wait behind gossip or placement
-            for outcome in self.node.admit(event, asyncio.get_running_loop().time()):
+            view, outcomes = self.core.admit(event, asyncio.get_running_loop().time())
+            self.node.show(view)
+            for outcome in outcomes:
                 self.queue.decided(outcome)
             event = Tick()
         if isinstance(event, CallFailed | NeighbourLost):
@@ -185,7 +190,7 @@ def _node_config(reach: Endpoint, name: str, mqtt_port: int) -> NodeConfig:
 
 
 def _shared_name(
-    config: Config, where: Places, node: Node, deliver: Callable[[Event], None]
+    config: Config, where: Places, node: NodeWatch, deliver: Callable[[Event], None]
 ) -> "SharedName | None":
     """Return None unless the owner has opened the API's port to other machines."""
     api = config.api
@@ -193,7 +198,7 @@ def _shared_name(
         return None
     from coeld.agent.bus.shared_name import SharedName
 
-    return SharedName(api, where.state_dir, node.perception, deliver)
+    return SharedName(api, where.state_dir, node, deliver)
 
 
 def _engine_options(reach: Endpoint, me: NodeId, where: Places) -> EngineOptions:

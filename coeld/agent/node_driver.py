@@ -1,7 +1,8 @@
 """Feeds events to the node, and performs its effects.
 
 Everything that happens (messages, engine, sensors, timers) goes through one inbox to `Node.step`,
-and everything the node wants is performed in one place, `_perform`.
+and everything the node wants is performed in one place, `_perform`. The agent's other parts read
+the view of the last step (coeld.agent.support.node_watch).
 """
 
 import asyncio
@@ -30,7 +31,7 @@ from coeld.swarm.events import (
     SlotEffect,
     Tick,
 )
-from coeld.wire.ipc.node import LoadLots, SetRoutes
+from coeld.wire.ipc.node import LoadLots, SetHealth, SetRoutes
 
 TIMER_S: Final = 0.001
 """The loop rounds to this. A timer that comes before the deadline would be set again and again."""
@@ -46,7 +47,7 @@ class NodeDriver:
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
-        self._node, self._inbox, self._bus = parts.node, parts.inbox, parts.bus
+        self._inbox, self._bus = parts.inbox, parts.bus
         self._clock = asyncio.get_running_loop().time
         self._relapses = parts.relapses
         self.changed = asyncio.Event()
@@ -54,7 +55,7 @@ class NodeDriver:
 
     async def run(self) -> None:
         """Drive the node until cancelled."""
-        with closing(self._parts.gossip):
+        with closing(self._parts.gossip), closing(self._parts.node):
             await run_until(self._relapses.run(), self._drive())
 
     async def _drive(self) -> None:
@@ -64,13 +65,14 @@ class NodeDriver:
             event = await self._next_event()
             while isinstance(event, MessageReceived) and not self._inbox.empty():
                 self._parts.gossip.note(event.message)
-                self._node.receive(event, self._clock())
+                self._parts.core.receive(event, self._clock())
                 event = self._inbox.get_nowait()
             if isinstance(event, MessageReceived):
                 self._parts.gossip.note(event.message)
             began_s = time.monotonic()
-            effects = self._node.step(event, self._clock())
-            self._parts.reach.observe(self._node.perception.present())
+            view, effects = self._parts.core.step(event, self._clock())
+            self._parts.node.show(view)
+            self._parts.reach.observe(view.devices.present)
             for effect in effects:
                 await self._perform(effect)
             if (reading_s := READING_SHARE * (time.monotonic() - began_s)) >= TIMER_S:
@@ -78,12 +80,12 @@ class NodeDriver:
 
     async def leave(self) -> None:
         """Tell the swarm that this device leaves."""
-        for effect in self._node.leave():
+        for effect in self._parts.core.leave():
             await self._perform(effect)
 
     async def _next_event(self) -> Event:
         """Return the next event, or Tick if the node's deadline comes first."""
-        wait_s = self._node.deadline - self._clock()
+        wait_s = self._parts.core.deadline - self._clock()
         if wait_s <= 0:
             await asyncio.sleep(0)
             return Tick() if self._inbox.empty() else self._inbox.get_nowait()
@@ -113,6 +115,8 @@ class NodeDriver:
                 self._parts.models.library.delete(name)
             case SaveRelapses(record, counted_at):
                 self._relapses.save(record, counted_at)
+            case SetHealth():
+                self._parts.engine.set_health(effect)
             case Report(text):
                 log.info("%s", text)
             case _:

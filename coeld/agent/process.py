@@ -131,14 +131,17 @@ class Agent:
     async def _run_parts(self, reporter: StatusReporter, sockets: list[socket.socket]) -> None:
         parts, device = self._parts, self._device
         api, driver, sweeper = _http_api(parts, reporter), NodeDriver(parts), PromptSweeper(parts)
-        library, present = parts.models.library, parts.node.perception.present
         first_install = await asyncio.to_thread(
-            FirstInstall, parts.config, library, parts.installer, present, parts.deliver
+            FirstInstall,
+            parts.config,
+            parts.models.library,
+            parts.installer,
+            lambda: parts.node.view.devices.present,
+            parts.deliver,
         )
         jobs = {
             "bus": parts.bus.run(),
             "engine": parts.engine.run(),
-            "queue": parts.queue.run(),
             "forwarding": parts.forwarder.members.run(),
             "api": api_sockets.serve(api.app, [each.dup() for each in sockets]),
             "reach": parts.reach.run(parts.weights.server, parts.bus, parts.engine),
@@ -187,10 +190,10 @@ class Agent:
 
     def _others(self) -> list[DeviceRecord]:
         """Return the records of the other present devices that serve weights."""
-        return [record for record in self._parts.node.perception.present()[1:] if record.blob_port]
+        return [record for record in self._parts.node.view.devices.others if record.blob_port]
 
-    def _clocks(self) -> list[int]:
-        return self._parts.node.perception.clocks.others_s()
+    def _clocks(self) -> tuple[int, ...]:
+        return self._parts.node.view.clocks_s
 
     async def _update_home_assistant(self, reporter: StatusReporter) -> None:
         """Publish this device's state for Home Assistant on the external brokers."""
@@ -245,7 +248,7 @@ def _http_api(parts: Parts, reporter: StatusReporter) -> HttpApi:
     watched = watching.routes(parts.node, parts.models, parts.gossip)
     responses = StoredResponses(
         parts.identity.node,
-        lambda: map(parts.reach.peer, parts.node.perception.present()[1:]),
+        lambda: map(parts.reach.peer, parts.node.view.devices.others),
         keys,
     )
     parts.weights.server.app.router.routes.append(responses.for_devices)
@@ -258,7 +261,7 @@ def _http_api(parts: Parts, reporter: StatusReporter) -> HttpApi:
         keys,
         parts.accounts,
         responses,
-        lambda: map(api_url, parts.node.perception.present()),
+        lambda: map(api_url, parts.node.view.devices.present),
         [*members.routes, *pausing.routes(device.pause), *watched],
     )
     coordinating = Coordinating(parts.forwarder, parts.engine, parts.node)
@@ -308,7 +311,7 @@ async def _hand_over(parts: Parts) -> None:
                 serving = stats and (stats.guest_kv_bytes or stats.copying)
                 if parts.forwarder.ledger.load(me, MemberLoad(), without=me).requests:
                     needed_until_s = now_s() + SUCCESSOR_S
-                if parts.node.still_needed() or serving or now_s() < needed_until_s:
+                if parts.node.view.still_needed() or serving or now_s() < needed_until_s:
                     continue
                 forwarded = any(request.coordinator for request in parts.queue.status())
                 if device.stop.is_set() or not (forwarded or (stats and stats.requests)):

@@ -18,7 +18,7 @@ from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.support.time_left import TimeLeft
 from coeld.diagnosis.devices import describe_devices, incompatible
 from coeld.diagnosis.verdict import decide
-from coeld.swarm.node_status import token_time
+from coeld.swarm.node_status import describe, token_time
 from coeld.wire.ipc.kernels import KernelTable
 from coeld.wire.ipc.stats import EngineStats, RequestCounts
 from coeld.wire.status import (
@@ -56,11 +56,11 @@ class StatusReporter:
             stats.waiting += sum(parts.queue.held_back(each.name) for each in models)
         status = DaemonStatus(
             versions=SoftwareVersions(coeld=__version__, python=platform.python_version()),
-            node=parts.node.status(shown.index),
+            node=describe(parts.node.view.slots[shown.index]),
             models=models,
             fallbacks=self._fallbacks(),
             installs=installs(
-                parts.node.perception.present(),
+                parts.node.view.devices.present,
                 parts.installer.latest,
                 parts.models.library.importing,
             ),
@@ -91,7 +91,7 @@ class StatusReporter:
     def _fallbacks(self) -> list[FallbackStatus]:
         parts = self._parts
         labels = {alias.name: alias.label for alias in parts.models.alias_entries()}
-        rows = fallback_status(parts.node.residency, parts.models.fallbacks_used)
+        rows = fallback_status(parts.node.view.models, parts.models.fallbacks_used)
         unstored = parts.models.replication.unstored
         for row in rows:
             row.label = labels.get(row.name, "")
@@ -105,14 +105,14 @@ class StatusReporter:
             model=shown.model.name if shown.model else None,
             trouble=shown.open_error if shown.name else parts.models.unavailable_reason,
             failed=bool(shown.name) and shown.failed,
-            load_trouble=parts.node.slots[shown.index].load_error(self._clock()),
+            load_trouble=parts.node.view.slots[shown.index].load_error,
             restarts=parts.engine.restarts,
             context_tokens=(shown.serves or ("", 0))[1],
             kernels=parts.engine.kernels.table() if parts.engine.kernels else KernelTable(),
             backend=shown.backend,
             gpu=shown.gpu,
             links=[LinkStatus(*link) for link in parts.reach.links.measured],
-            token=token_time(parts.node.slots[shown.index]),
+            token=token_time(parts.node.view.slots[shown.index]),
             stats=stats,
         )
 

@@ -8,11 +8,11 @@ from typing import Final
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand
-from coeld.swarm.deployment.auction import Round
+from coeld.swarm.deployment.auction import AuctionView
 from coeld.swarm.deployment.fleet import Fleet, fleet_of, lasting_offer, participants
-from coeld.swarm.slot import Placement
 from coeld.swarm.snapshot import Swarm
 from coeld.swarm.summary import Prediction, predict, why_idle
+from coeld.swarm.view import PlacementView
 from coeld.wire.layout import Layout, StageBlocks, Standing, ranks, stages
 from coeld.wire.status_auction import (
     AuctionStatus,
@@ -27,22 +27,20 @@ UNEVEN_FACTOR: Final = 1.25
 """A share that takes this much longer than another does not follow from the speeds."""
 
 
-def describe_auction(state: Placement, swarm: Swarm, now: float) -> AuctionStatus:
+def describe_auction(state: PlacementView, swarm: Swarm, now: float) -> AuctionStatus:
     """Offers are those at the time of the winning bid, and owners are the present ones."""
-    auction, demand, in_use = state.auction, state.demand, state.switchover.layout
-    last, best = auction.round, auction.best
+    auction, demand, in_use = state.auction, state.demand, state.layout
     current = swarm.records
-    if last and not auction.missing_bytes:
-        swarm = replace(
-            swarm, present=tuple(map(lasting_offer, {**current, **last.offers}.values()))
-        )
-    offers = _offers(swarm, None if auction.missing_bytes else best)
+    if auction.bids and not auction.missing_bytes:
+        offered = {**current, **{offer.origin: offer for offer in auction.offers}}
+        swarm = replace(swarm, present=tuple(map(lasting_offer, offered.values())))
+    offers = _offers(swarm, None if auction.missing_bytes else auction.best)
     for row in offers:
         if row.node in current:
             row.speed_percent, row.busy, _lasting = current[row.node].device.pace
-    absent = state.switchover.failover.absent
+    absent = state.failover.absent
     route = stages(in_use.blocks(absent) or ()) if in_use else ()
-    layouts = filter(None, (in_use, *(last.bids.values() if last else ())))
+    layouts = filter(None, (in_use, *auction.bids))
     named = {*swarm.records, *(each.device for layout in layouts for each in layout.participants)}
     return AuctionStatus(
         model=demand.name,
@@ -53,7 +51,7 @@ def describe_auction(state: Placement, swarm: Swarm, now: float) -> AuctionStatu
         names={node: swarm.name(node) for node in sorted(named)},
         missing_bytes=auction.missing_bytes,
         offers=offers,
-        round=_round(swarm, last, best is not auction.winner, now) if last else None,
+        round=_round(swarm, auction, now) if auction.bids else None,
         round_in_use=in_use.generation if in_use else None,
         replaced=sorted(in_use.holders & absent) if in_use else [],
         owners=[row for stage in route for row in owners(demand, stage)],
@@ -161,14 +159,14 @@ def _is_full(swarm: Swarm, winner: Layout, node: NodeId) -> bool:
     return _spare_bytes(swarm, winner, node) < next_lots * swarm.demand.lot_bytes
 
 
-def _round(swarm: Swarm, last: Round, is_open: bool, now: float) -> RoundStatus:
-    bids = sorted(last.bids.values(), key=lambda bid: bid.bid_order, reverse=True)
+def _round(swarm: Swarm, last: AuctionView, now: float) -> RoundStatus:
+    bids = sorted(last.bids, key=lambda bid: bid.bid_order, reverse=True)
     winner = bids[0]
     return RoundStatus(
         number=winner.generation,
         event=winner.event,
         age_s=round(now - last.opened_at, 1),
-        open=is_open,
+        open=last.best is not last.winner,
         workload=WorkloadStatus(*winner.workload),
         bids=[_bid(swarm, bid, winner) for bid in bids],
         requantized_layers=len(winner.requantized),

@@ -12,7 +12,7 @@ from coeld.sizing.facts import ModelDemand, Resources
 from coeld.wire.deaths import Death
 from coeld.wire.demand import Install, Installed
 from coeld.wire.health import RelapseCause, RelapseRecord
-from coeld.wire.ipc.node import EngineReport, SlotOrder, SlotReport
+from coeld.wire.ipc.node import EngineReport, SetHealth, SlotOrder, SlotReport
 from coeld.wire.messages import Message
 from coeld.wire.records import MeasuredLink, NameClaim, TableHolding
 from coeld.wire.rollout import RolloutProgress
@@ -115,6 +115,14 @@ class EngineStopped(_Event, frozen=True):
     """It was computing this."""
     has_crashed: bool = False
     """It has ended by itself. Otherwise it was killed, or its disk has failed."""
+
+
+class RelapsesRead(_Event, frozen=True):
+    """The agent has read what SaveRelapses wrote. From now on, the node keeps a replica of the
+    health table, gossips its findings, and has this device tested after a relapse."""
+
+    record: RelapseRecord
+    counted_at: float
 
 
 class SubmissionFailed(_SlotEvent, frozen=True):
@@ -363,5 +371,6 @@ Effect = (
     | Admission
     | DeleteModel
     | SaveRelapses
+    | SetHealth
     | Report
 )

@@ -4,9 +4,12 @@ Perception merges gossip and knows which devices are present. Residency decides 
 open and how they share memory. Each open model has a slot, which bids, loads and routes. The same
 code runs in the daemon and in the simulator: the same events at the same times with the same Random
 give the same effects.
+
+The agent changes the node only through events, and reads only its view (coeld.swarm.view).
 """
 
 from random import Random
+from typing import NamedTuple
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import FULL_PACE, NodeConfig, Pace
@@ -28,6 +31,7 @@ from coeld.swarm.events import (
     Moved,
     NameClaimed,
     NeighbourLost,
+    RelapsesRead,
     Report,
     ResourcesSampled,
     SlotEvent,
@@ -43,21 +47,33 @@ from coeld.swarm.health.relapses import Relapses
 from coeld.swarm.models.fallbacks import Fallbacks
 from coeld.swarm.models.residency import Residency
 from coeld.swarm.node_status import describe
-from coeld.swarm.perception.gossip import releases
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.thresholds import Squeeze, with_links, with_resources
 from coeld.swarm.perception.workload import WorkloadMeter
 from coeld.swarm.slot import Slot
+from coeld.swarm.view import NodeView
 from coeld.wire.copying import updated
 from coeld.wire.demand import Priority
 from coeld.wire.health import FAULTS, HealthTable, RelapseRecord
-from coeld.wire.ipc.node import BackendChanged, CallFailed, KvMemoryChanged, SelfTestEnded
-from coeld.wire.records import LINKS_MAX, Release
+from coeld.wire.ipc.node import (
+    BackendChanged,
+    CallFailed,
+    HealthChanged,
+    KvMemoryChanged,
+    SelfTestEnded,
+    SetHealth,
+)
+from coeld.wire.records import LINKS_MAX
 from coeld.wire.status_node import NodeStatus
 
 __all__ = ["Node", "NodeConfig"]
 
 NEVER = float("inf")
+
+
+class Step(NamedTuple):
+    view: NodeView
+    effects: tuple[Effect, ...] = ()
 
 
 class Node:
@@ -68,7 +84,7 @@ class Node:
         self.config = config
         self.perception = Perception(node_id, incarnation, config, rng)
         self.health: HealthTable | None = None
-        """If there is one, the node gossips its findings, and adds those of other devices."""
+        """See RelapsesRead."""
         self.squeeze = Squeeze()
         self._pace = PaceFilter()
         self.residency = Residency(Fallbacks(SpeedPredictor), config.idle_s or NEVER)
@@ -87,6 +103,10 @@ class Node:
         self._set_back_s = 0.0
         """The caller's clock has been set back by so much in total."""
         self._out: list[Effect] = []
+        devices = self.perception.devices()
+        self.view = NodeView(devices, self.residency.view(), (self.slots[0].view(devices, 0.0),))
+        """The last `Step` had this view."""
+        self._models_changed = False
 
     # ---- in and out ------------------------------------------------------------------------
 
@@ -95,10 +115,10 @@ class Node:
         """Return when the next Tick is due, on the clock that `step` is given."""
         return self._due - self._set_back_s
 
-    def step(self, event: Event, now: float) -> list[Effect]:
-        """Return the effects of an event at `now` seconds. A clock that goes back stands still."""
+    def step(self, event: Event, now: float) -> Step:
+        """Take an event at `now` seconds. A clock that goes back stands still."""
         if self._left:
-            return []
+            return Step(self.view)
         received = event if isinstance(event, MessageReceived) else None
         self._set_back_s = max(self._set_back_s, self._now - now)
         reached = self._due if now >= self.deadline else self._now  # whatever sums round to
@@ -115,13 +135,14 @@ class Node:
         if (
             received
             and not self.perception.me.relapses.untested
+            and not self._out
             and now < self._due
             and self._is_unchanged(now)
             and self.perception.is_idle(self._due)
         ):
-            return []
+            return Step(self._show(slots_changed=False))
         self.perception.membership.tick(now)
-        if not self._is_unchanged(now):
+        if decides := not self._is_unchanged(now):
             self._decide(now)
         if self.health and self.perception.me.relapses.untested:
             self._out += self._probation.order_test(self.health, now)
@@ -129,59 +150,51 @@ class Node:
         self._out += self.perception.flush(now)
         out, self._out = self._out, []
         self._due = min(self.perception.due, self._decide_at, self.relapses.due(now))
-        return out
+        return Step(self._show(slots_changed=decides), tuple(out))
 
     def receive(self, received: MessageReceived, now: float) -> None:
         """Merge a message without deciding anything: a `step` has to follow at once."""
         self._now = max(self._now, now + self._set_back_s)
         self.perception.receive(received.sender, received.message, self._now)
 
-    def admit(self, event: ModelEvent, now: float) -> list[Admission]:
+    def admit(self, event: ModelEvent, now: float) -> tuple[NodeView, tuple[Admission, ...]]:
         """Take the event ahead of gossip and placement, and return the requests that may begin or
         are refused. A `step` has to follow, which returns all other effects."""
         if self._left:
-            return []
+            return self.view, ()
         self._now = max(self._now, now + self._set_back_s)
         self._absorb(event, self._now)
         self._reside(self._now)
         decided = [each for each in self._out if isinstance(each, Admission)]
         self._out = [each for each in self._out if each not in decided]
-        return decided
+        return self._show(slots_changed=True), tuple(decided)
 
     def leave(self) -> list[Effect]:
         """Return the goodbye messages. Afterwards the node ignores all events."""
         self._left = True
         return self.perception.leave()
 
-    def still_needed(self) -> bool:
-        """Return whether others are still loading the standby blocks for this stopping device."""
-        return any(slot.still_needed() for slot in self.slots)
-
-    def holders(self, name: str) -> list[tuple[Release, NodeId]]:
-        """Return which versions of a model the other devices have on disk."""
-        others = [record for record in self.perception.present()[1:] if record.blob_port]
-        listed = [(model, record) for record in others for model in record.installed]
-        found = [(model.release, r.origin) for model, r in listed if model.name == name]
-        return [*dict.fromkeys(self.releases(name) + self._undeleted(name, found))]
-
-    def releases(self, name: str) -> list[tuple[Release, NodeId]]:
-        """Return the versions of a model that other devices have open or are ready to switch to."""
-        return self._undeleted(name, releases(self.perception.present()[1:], name))
-
-    def _undeleted(
-        self, name: str, copies: list[tuple[Release, NodeId]]
-    ) -> list[tuple[Release, NodeId]]:
-        """Leave out the copies that are yet to be deleted: fetching one would revive the model."""
-        pending = self.residency.table.pending_deletions
-        return [
-            (release, node)
-            for release, node in copies
-            if (node, name, release.model) not in pending
-        ]
-
     def status(self, slot: int = 0) -> NodeStatus:
         """Describe the devices, and the model, routes and owners of one slot, as plain JSON."""
-        return describe(self.slots[slot])
+        return describe(self.view.slots[slot])
+
+    def _show(self, slots_changed: bool) -> NodeView:
+        old, devices, clocks_s = (
+            self.view,
+            self.perception.devices(),
+            self.perception.clocks.others_s,
+        )
+        if slots_changed:
+            slots = tuple([slot.view(devices, self._now) for slot in self.slots])
+        elif devices is not old.devices:
+            slots = tuple([updated(slot, devices=devices) for slot in old.slots])
+        elif clocks_s is not old.clocks_s:
+            slots = old.slots
+        else:
+            return old
+        models = self.residency.view() if self._models_changed else old.models
+        self.view, self._models_changed = NodeView(devices, models, slots, clocks_s), False
+        return self.view
 
     # ---- the decision ----------------------------------------------------------------------
 
@@ -276,7 +289,7 @@ class Node:
                 self._assign(effect.slot, effect.name)
             self._out.append(effect)
         self._advertise_demand()
-        self._resided_for = inputs()
+        self._resided_for, self._models_changed = inputs(), True
         return True
 
     def _can_answer(self, slot: Slot) -> bool:
@@ -315,12 +328,14 @@ class Node:
     # ---- events ----------------------------------------------------------------------------
 
     def _absorb(self, event: Event, now: float) -> None:
-        if isinstance(event, Tick):
+        if isinstance(event, HealthChanged) and self.health:
+            self.health.merge(event.finding)
+        if isinstance(event, Tick | HealthChanged):
             return
         self._decided = None
         if isinstance(event, ModelEvent):
             self.residency.take(event, now)
-            self._resided_for = None
+            self._resided_for, self._models_changed = None, True
         elif isinstance(event, BackendChanged):
             self.slots[event.slot].memory_factor = event.status.memory_factor
             self._resided_for = None
@@ -337,6 +352,10 @@ class Node:
     def _perceive(self, event: Event, now: float) -> None:
         me = self.perception.me
         match event:
+            case RelapsesRead(saved, counted_at):
+                self.relapses.restore(saved, counted_at)
+                self.health = HealthTable(me.origin, NEVER, lambda: self._now - self._set_back_s)
+                self.health.on_change = lambda finding: self._out.append(SetHealth(finding))
             case NeighbourLost(node):
                 self.perception.lost(node, now)
             case BrokersReached(reached):

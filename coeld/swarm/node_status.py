@@ -10,9 +10,9 @@ from coeld.sizing.lot_sets import from_bytes, lot_runs
 from coeld.swarm.deployment.fleet import miss_exponent
 from coeld.swarm.deployment.standby import takeover_s
 from coeld.swarm.models.conflicts import served_models
-from coeld.swarm.slot import Placement, Slot
 from coeld.swarm.snapshot import Swarm
 from coeld.swarm.summary import predict, route_of, summary
+from coeld.swarm.view import PlacementView, SlotView
 from coeld.wire.health import FAULTS
 from coeld.wire.layout import Layout, ranks, shares
 from coeld.wire.offer import Offer
@@ -44,36 +44,35 @@ STATES: Final[dict[Status, MemberState]] = {
 }
 
 
-def describe(slot: Slot) -> NodeStatus:
+def describe(slot: SlotView) -> NodeStatus:
     """Describe the devices, the model, the layout and any problems."""
-    perception, state, swarm = slot.perception, slot.placement, slot.swarm
+    devices, state, swarm = slot.devices, slot.placement, slot.swarm
     demand = state.demand if state else None
     routes, takeovers, owners = RoutesStatus(), {}, {}
     if state and swarm:
         routes, takeovers = _placed(state, swarm), _takeovers(state, swarm)
         owners = {n: lot_runs(swarm.serving(n), swarm.demand.experts) for n in swarm.records}
-    lost, at_risk = slot.lost_weights(), table_at_risk(demand, slot.offers())
+    lost, at_risk = slot.lost_weights(), table_at_risk(demand, slot.offers)
     return NodeStatus(
-        me=perception.me.origin,
-        incarnation=perception.me.incarnation,
+        me=devices.me.origin,
+        incarnation=devices.me.incarnation,
         members=_members(slot, takeovers),
         model=_model(demand),
         routes=routes,
-        troubles=[*problems(demand, slot.offers()), *filter(None, [lost, at_risk])],
+        troubles=[*problems(demand, slot.offers), *filter(None, [lost, at_risk])],
         lost_weights=lost,
         table_at_risk=at_risk,
         owners=owners,
         pruning=_pruning(swarm),
         counters={
-            **perception.counters,
-            "table_full": perception.membership.ignored_full,
-            "stale_engine_reports": state.holdings.stale_reports if state else 0,
+            **devices.counters,
+            "stale_engine_reports": state.stale_reports if state else 0,
             "ignored_bids": state.auction.ignored if state else 0,
         },
     )
 
 
-def token_time(slot: Slot) -> TokenTimeStatus | None:
+def token_time(slot: SlotView) -> TokenTimeStatus | None:
     """Compare the swarm's latest time per token with the prediction."""
     if (predicted_us := predicted_token_us(slot)) is None:
         return None
@@ -86,12 +85,12 @@ def token_time(slot: Slot) -> TokenTimeStatus | None:
     )
 
 
-def predicted_token_us(slot: Slot) -> int | None:
+def predicted_token_us(slot: SlotView) -> int | None:
     """Predict a token's time for a lone request at this device; None while there is no route."""
     state, swarm = slot.placement, slot.swarm
-    if state is None or swarm is None or (layout := state.switchover.layout) is None:
+    if state is None or swarm is None or (layout := state.layout) is None:
         return None
-    found = predict(swarm, layout, route_of(swarm, layout, state.switchover.failover.absent))
+    found = predict(swarm, layout, route_of(swarm, layout, state.failover.absent))
     return found and found.token_us
 
 
@@ -105,8 +104,8 @@ def _pruning(swarm: Swarm | None) -> PruningStatus:
     )
 
 
-def _takeovers(state: Placement, swarm: Swarm) -> dict[NodeId, float | None]:
-    if (layout := state.switchover.layout) is None:
+def _takeovers(state: PlacementView, swarm: Swarm) -> dict[NodeId, float | None]:
+    if (layout := state.layout) is None:
         return {}
     return {
         node: takeover_s(
@@ -116,12 +115,12 @@ def _takeovers(state: Placement, swarm: Swarm) -> dict[NodeId, float | None]:
     }
 
 
-def _members(slot: Slot, takeovers: dict[NodeId, float | None]) -> list[MemberStatus]:
+def _members(slot: SlotView, takeovers: dict[NodeId, float | None]) -> list[MemberStatus]:
     """Describe every known device with the slot's model, but with its whole memory budget."""
-    me = slot.perception.me
-    models = served_models(m for r in slot.perception.present() for m in r.installed).values()
+    me = slot.devices.me
+    models = served_models(m for r in slot.devices.present for m in r.installed).values()
     rows = [_member(slot.offer_of(me), me.incarnation, Status.ALIVE)]
-    for member in slot.perception.membership.members.values():
+    for member in slot.devices.members.values():
         record = member.record
         if record is None or not member.seq:  # no record of this incarnation has arrived
             record = DeviceRecord(member.node, member.incarnation, 0)
@@ -248,12 +247,12 @@ def _blocked_by(swarm: Swarm, layout: Layout) -> list[NodeId]:
     return [] if swarm.can_run(layout, faulty) or any(whole) else sorted(faulty & layout.devices)
 
 
-def _placed(state: Placement, swarm: Swarm) -> RoutesStatus:
-    demand, switchover, me = state.demand, state.switchover, swarm.me.origin
+def _placed(state: PlacementView, swarm: Swarm) -> RoutesStatus:
+    demand, me = state.demand, swarm.me.origin
     total, missing_bytes = demand.layers * demand.experts, state.table.missing_bytes
-    if (layout := switchover.layout) is None:
+    if (layout := state.layout) is None:
         return RoutesStatus(total=total, missing_bytes=missing_bytes)
-    absent, following = switchover.failover.absent, switchover.next
+    absent, following = state.failover.absent, state.next
     route, content = route_of(swarm, layout, absent), f"{layout.fingerprint} {sorted(absent)}"
     own = next((nodes for nodes in map(ranks, route) if me in nodes and nodes[1:]), [])
     primary = shares((block for stage in route for block in stage), layout.experts)
@@ -269,9 +268,9 @@ def _placed(state: Placement, swarm: Swarm) -> RoutesStatus:
         fingerprint=hashlib.sha256(content.encode()).hexdigest()[:16],
         miss_exponent=miss_exponent(swarm.records.values()),
         decode_time_percent=swarm.decode.time_percent if swarm.decode else None,
-        left_out=sorted(switchover.failover.slow),
+        left_out=sorted(state.failover.slow),
         blocked_by=_blocked_by(swarm, layout),
-        covered=switchover.served.bit_count(),
+        covered=state.served.bit_count(),
         requantized=layout.requantized_lots.bit_count(),
         group=sorted(own, key=lambda node: node != me),
         stages=[StageStatus(s[0].first, s[0].stop, ranks(s)) for s in route],

@@ -7,7 +7,7 @@ layout, update carries it out, and the slot advertises the outcome in its `Model
 from dataclasses import replace
 from typing import Final
 
-from coeld.diagnosis.problems import lost_table, lost_weights, problems
+from coeld.diagnosis.problems import problems
 from coeld.sizing.facts import ModelDemand, NodeConfig
 from coeld.sizing.lot_sets import from_bytes, to_bytes
 from coeld.swarm.deployment.auction import Auction, BidderState
@@ -35,15 +35,16 @@ from coeld.swarm.events import (
 )
 from coeld.swarm.models.release import Rollout
 from coeld.swarm.perception.decode_speed import DecodeMeter
+from coeld.swarm.perception.devices_view import DevicesView
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.thresholds import RateMeter, moved
 from coeld.swarm.perception.workload import WorkloadMeter
 from coeld.swarm.snapshot import Swarm
-from coeld.swarm.storage.disk import Wanted, wanted
 from coeld.swarm.summary import PlacementLog, predict, route_of
 from coeld.swarm.update.grace import grace_periods_s, graces
 from coeld.swarm.update.holdings import Holdings
 from coeld.swarm.update.switchover import Switchover
+from coeld.swarm.view import PlacementView, SlotView
 from coeld.wire.copying import updated
 from coeld.wire.deaths import fatal_requests, stopped_requests, suspected_requests
 from coeld.wire.ipc.node import (
@@ -84,6 +85,12 @@ class Placement:
         self.log = PlacementLog()
         self.chunks = ChunkChooser()
         self.volunteer = Volunteer()
+
+    def view(self) -> PlacementView:
+        each, holdings = self.switchover, self.holdings
+        layouts = each.layout, each.next, each.failover, each.served
+        held = holdings.kept_on_disk, holdings.stale_reports
+        return PlacementView(self.demand, self.table, self.auction.view(), *layouts, *held)
 
 
 class Slot:
@@ -204,34 +211,14 @@ class Slot:
             return False
         return state.holdings.bytes > swarm.room_bytes(swarm.me.origin, offloading=True)
 
-    def load_error(self, now: float) -> str:
-        return self.placement.holdings.load_error(now) if self.placement else ""
-
-    def lost_weights(self) -> str:
-        if self.placement is None:
-            return ""
-        members = self.perception.membership.members.values()
-        gone = [self.offer_of(each.record) for each in members if each.record and not each.present]
-        demand, offers = self.placement.demand, self.offers()
-        return lost_weights(demand, offers, gone) or lost_table(demand, offers, gone)
+    def view(self, devices: DevicesView, now: float) -> SlotView:
+        state = self.placement
+        placement, error = (state.view(), state.holdings.load_error(now)) if state else (None, "")
+        return SlotView(devices, self.index, self._model_name, placement, self.ready, error)
 
     def reconsider(self) -> None:
         """Decide again in the next `decide`, even if no record has changed."""
         self._decided_for = None
-
-    def still_needed(self) -> bool:
-        """Return whether others are still loading the standby blocks for this stopping device."""
-        leaving = self.placement.switchover.failover.leaving if self.placement else ()
-        return self.perception.me.origin in leaving
-
-    def wanted_on_disk(self) -> Wanted:
-        """Return which lots this device's disk is needed for, and how many other disks have
-        them."""
-        state, swarm = self.placement, self.swarm
-        if state is None or swarm is None:
-            return Wanted((), (), {})
-        layouts = filter(None, (state.switchover.layout, state.switchover.next))
-        return wanted(swarm, state.holdings.kept_on_disk, [*layouts])
 
     def decide(self, now: float) -> None:
         if now >= self.rate_meter.due:

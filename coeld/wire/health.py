@@ -1,7 +1,7 @@
 """The health table decides which devices may compute as ranks, and which may coordinate. Pure.
 
-A device's agent and engine each hold a replica, and send each other every change. They share a
-monotonic clock, and the later change wins. Findings that every member must act on are gossiped.
+A device's agent, node and engine each hold a replica, and send each other every change. They share
+a monotonic clock, and the later change wins. Findings that every member must act on are gossiped.
 """
 
 import math

@@ -21,16 +21,17 @@ from coeld.agent.engine_link.engine_client import PING_S, RESTART_S, EngineClien
 from coeld.agent.forwarding import members
 from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.forwarding.window import RequestWindow
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.errors import CoeldError, FetchFailed
 from coeld.ids import NodeId
 from coeld.settings.engine import EngineSettings
-from coeld.swarm.events import Effect, SaveRelapses
+from coeld.swarm.events import Effect, Event, RelapsesRead, SaveRelapses
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim.device import SimDevice, SimStalls, Spec
 from coeld.swarm.sim.world import MODEL
 from coeld.wire.deaths import Death
 from coeld.wire.fair_queue import Ticket
-from coeld.wire.health import STEP_S_MAX, Condition, Finding, RelapseRecord
+from coeld.wire.health import NO_RELAPSES, STEP_S_MAX, Condition, Finding, RelapseRecord
 from coeld.wire.ipc.commands import EngineCommand
 from coeld.wire.ipc.node import KeepWaiting, RunSelfTest, SetHealth
 from coeld.wire.ipc.options import EngineOptions
@@ -96,21 +97,21 @@ class Member:
         self._client = client = _EngineClient(options, partial(world.after, 0, world.feed, device))
         self.faults = swarm.faults[self.id]
         self.engine_deaths = 0
-        if saved := swarm.saved_relapses.get(self.id):
-            device.node.relapses.restore(saved.record, saved.counted_at)
-        self.health = device.node.health = client.health
+        saved = swarm.saved_relapses.get(self.id, SaveRelapses(NO_RELAPSES, 0.0))
+        world.after(0, world.feed, device, RelapsesRead(saved.record, saved.counted_at))
+        self.health, self.node = client.health, NodeWatch(device.node.view)
         self.health.clock, merge = lambda: device.clock(world.now), self.health.merge
         self.health.merge = lambda finding: (swarm.findings.append(finding), merge(finding))
         self._start_engine()
         self._window = RequestWindow()
         self._forwarder = Forwarder(
-            device.node,
+            self.node,
             EngineSettings(),
             self.health,
             lambda record: (self, swarm.members[record.origin]),
             lambda _node: None,
         )
-        self.app = Starlette(routes=Coordinating(self._forwarder, client, device.node).routes)
+        self.app = Starlette(routes=Coordinating(self._forwarder, client, self.node).routes)
         self.agent.spawn(self._forwarder.members.run())
         self.agent.spawn(self._watch_engine())
 
@@ -278,10 +279,17 @@ class ServingSwarm:
         self.faults = {node: Faults() for node in self.world.devices}
         self.saved_relapses: dict[NodeId, SaveRelapses] = {}
         self.world.watchers.append(self._perform)
+        self.world.observers.append(self._show)
+
+    def _show(self, device: SimDevice, _event: Event) -> None:
+        if member := self.members.get(device.id):
+            member.node.show(device.node.view)
 
     def _perform(self, _world: World, device: SimDevice, effect: Effect) -> None:
         if isinstance(effect, SaveRelapses):
             self.saved_relapses[device.id] = effect
+        elif isinstance(effect, SetHealth):
+            self.members[device.id]._client.set_health(effect)
         elif isinstance(effect, RunSelfTest | KeepWaiting):
             self.members[device.id]._client.slots[0].perform(effect)
 

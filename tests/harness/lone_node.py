@@ -41,7 +41,7 @@ class Bench:
         self.effects: list[Effect] = []
 
     def feed(self, *events: Event) -> list[Effect]:
-        out = [effect for event in events for effect in self.node.step(event, self.now)]
+        out = [effect for event in events for effect in self.node.step(event, self.now).effects]
         for message in (effect.message for effect in out if isinstance(effect, Publish | Send)):
             assert decode(encode(message)) == message
         self.effects += out

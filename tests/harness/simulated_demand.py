@@ -110,13 +110,12 @@ class DemandWorld(World):
     ) -> Request:
         number, device = next(self._numbers), self.all[at]
         if name == self.alias:
-            name = device.node.residency.target(name)
+            name = device.node.view.models.target(name)
             self.feed(device, events.AliasRequested(self.alias, keep_alive_s))
         request = self.requests[number] = Request(device, name, answer_s, self.now, then)
         if device.node is not None:  # as the agent does
-            for outcome in device.node.admit(
-                events.RequestQueued(number, name, keep_alive_s), self.now
-            ):
+            queued = events.RequestQueued(number, name, keep_alive_s)
+            for outcome in device.node.admit(queued, self.now)[1]:
                 self._perform(device, outcome)
             self.feed(device, events.Tick())
         return request

@@ -24,6 +24,7 @@ from coeld.agent.forwarding import members
 from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.agent.shared_state.replica import Replica
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.engine.parallel.transport.board import not_covered
 from coeld.errors import CoeldError, NotCovered
 from coeld.settings.config import Config
@@ -33,6 +34,7 @@ from coeld.swarm import events
 from coeld.swarm.models.selection import sized
 from coeld.swarm.sim.device import SimDevice, Spec
 from coeld.swarm.sim.world import PROBE_S
+from coeld.wire.health import NO_RELAPSES
 from coeld.wire.ipc import commands
 from coeld.wire.ipc import events as reports
 from coeld.wire.ipc.failure import Failure
@@ -43,6 +45,7 @@ from coeld.wire.ipc.node import (
     LotsLoaded,
     RunSelfTest,
     SelfTestEnded,
+    SetHealth,
     SetRoutes,
 )
 from coeld.wire.ipc.options import EngineOptions
@@ -90,13 +93,14 @@ class HouseMember:
         self._client = client = EngineClient(options, self._deliver)
         for sender in client, *client.slots, *(slot.requests for slot in client.slots):
             sender._send = lambda command: self.engine.process.send(self._command, command)
-        self.node.health = client.health
+        self.watch = NodeWatch(self.node.view)
+        self._deliver(events.RelapsesRead(NO_RELAPSES, 0.0))
         client.health.clock = lambda: device.clock(house.now)
         syncs = [SimpleNamespace(fetching="", open_error="") for _ in client.slots]
-        parts = client, self.node, SimpleNamespace(syncs=syncs)
+        parts = client, self.watch, SimpleNamespace(syncs=syncs)
         self._models = Models(*parts, CONFIG, Replica(house.folder), self._deliver)
         forwarder = Forwarder(
-            self.node,
+            self.watch,
             CONFIG.engine,
             client.health,
             lambda record: (self, house.members[record.origin]),
@@ -105,7 +109,7 @@ class HouseMember:
         self._queue = RequestQueue(
             self._models, *parts, forwarder, CONFIG.engine.patience_s, self._deliver, lambda: False
         )
-        self.app = Starlette(routes=Coordinating(forwarder, client, self.node).routes)
+        self.app = Starlette(routes=Coordinating(forwarder, client, self.watch).routes)
         self.agent.spawn(forwarder.members.run())
         self.agent.spawn(self._start_engine())
         targets = tuple(house.demands)
@@ -137,6 +141,8 @@ class HouseMember:
         match effect:
             case events.BeginRequest() | events.RefuseRequest():
                 self._queue.decided(effect)
+            case SetHealth():
+                self._client.set_health(effect)
             case events.AssignSlot(name, slot=slot):
                 self._client.slots[slot].assign(name)
                 self.engine.slots.pop(slot, None)
@@ -155,7 +161,9 @@ class HouseMember:
         if self.device.node is not self.node:
             return
         if isinstance(event, events.ModelEvent):
-            for outcome in self.node.admit(event, self.device.clock(house.now)):
+            view, outcomes = self.node.admit(event, self.device.clock(house.now))
+            self.watch.show(view)
+            for outcome in outcomes:
                 self._queue.decided(outcome)
             event = events.Tick()
         house.after(0, house._feed_life, self.device, self.device.life, event)
@@ -285,6 +293,11 @@ class House(World):
         self.members: dict[str, HouseMember] = {}
         self.read_bytes, self.openings = Counter[str](), Counter[str]()
         """These are by model, for all devices together."""
+        self.observers.append(self._show)
+
+    def _show(self, device: SimDevice, _event: events.Event) -> None:
+        if member := self.members.get(device.id):
+            member.watch.show(device.node.view)
 
     def member(self, number: int) -> HouseMember:
         return self.members[self.device(number).id]
@@ -341,7 +354,7 @@ class House(World):
         """Its member does that."""
 
     def _perform(self, device: SimDevice, effect: events.Effect) -> None:
-        if isinstance(effect, events.SlotEffect | events.Admission):
+        if isinstance(effect, events.SlotEffect | events.Admission | SetHealth):
             self.members[device.id].perform(effect)
         else:
             super()._perform(device, effect)

@@ -112,7 +112,7 @@ class TableWorld(World):
                 self._send(device, peer)
         store = self.stores[device.id]
         for name in device.node.residency.models:
-            for _, holder in device.node.holders(name):
+            for _, holder in device.node.view.holders(name):
                 if self._is_linked(self.devices[holder], device) and name in self.stores[holder]:
                     store[name] = self.stores[holder][name]
         self.feed(device, events.StoreListed(tuple(store.values())))

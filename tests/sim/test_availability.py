@@ -148,9 +148,9 @@ def test_four_pis_keep_their_speed_whatever_the_bars(dying, count, is_back, move
         world.feed(device, EngineStopped(RelapseCause.DIED))
         world.crash_engine(device, restart_after_s=5)
     world.run(150)
-    assert 1e6 / predicted_token_us(first.node.slots[0]) >= (13 if is_back else 10)
+    assert 1e6 / predicted_token_us(first.node.view.slots[0]) >= (13 if is_back else 10)
     assert others[0].node.perception.me.relapses.untested != is_back
     assert moves in (None, world.layout.generation - generation)
     world.run(16 * 60)
-    assert 1e6 / predicted_token_us(first.node.slots[0]) >= 13
+    assert 1e6 / predicted_token_us(first.node.view.slots[0]) >= 13
     assert moves != 0 or world.layout.generation == generation

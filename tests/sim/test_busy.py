@@ -135,7 +135,7 @@ def test_replicas_prefer_the_idle_one_and_say_why():
     for idle, busy in world.up(), world.up()[::-1]:
         live(world, idle, FULL_PACE, 4)
         live(world, busy, THIRD, 4)
-        slot = busy.node.slots[0]
+        slot = busy.node.view.slots[0]
         speeds = candidates(slot.swarm, busy.table.layout, busy.table.absent, ())
         assert speeds[busy.id].token_us > 2 * speeds[idle.id].token_us
         text = auction_text(describe_auction(slot.placement, slot.swarm, world.now))
@@ -145,21 +145,21 @@ def test_replicas_prefer_the_idle_one_and_say_why():
 def test_every_member_knows_the_latest_measured_speed():
     world = swarm_of(3, 1.3, WIFI)
     for device, factor in zip(world.up(), (2, 4, 3), strict=True):
-        token_us = factor * predicted_token_us(device.node.slots[0])
+        token_us = factor * predicted_token_us(device.node.view.slots[0])
         world.feed(device, Answered(10, 50, 5.0, token_us))
         world.run(130)
         for node in world.nodes():
-            assert token_time(node.slots[0]).measured_us == token_us
+            assert token_time(node.view.slots[0]).measured_us == token_us
             assert node.status().routes.decode_time_percent == 100 * factor
 
 
 def test_every_member_knows_the_gain_of_drafts_and_corrects_no_prediction_by_it():
     world = swarm_of(3, 1.3, WIFI)
-    token_us = predicted_token_us((device := world.up()[0]).node.slots[0]) // 2
+    token_us = predicted_token_us((device := world.up()[0]).node.view.slots[0]) // 2
     world.feed(device, Answered(10, 50, 5.0, token_us, 0, 80, 200))
     world.run(130)
     for node in world.nodes():
-        found = token_time(node.slots[0])
+        found = token_time(node.view.slots[0])
         assert (found.measured_us, found.drafts.acceptance, found.drafts.gain) == (token_us, 0.8, 2)
         assert node.status().routes.decode_time_percent == 100
 

@@ -7,7 +7,6 @@ import pytest
 
 from coeld.ids import NodeId
 from coeld.swarm.events import ClockRead
-from coeld.swarm.node_status import describe
 from coeld.swarm.perception.clocks import TOLERANCE_S, Clocks
 from coeld.swarm.perception.neighbours import NEIGHBOURS_MAX
 from coeld.swarm.sim.world import World
@@ -33,7 +32,7 @@ def run_with(world: World, errors_s: Sequence[float], samples: int = 4) -> None:
 def assert_all_show(world: World, leads_s: Sequence[int]) -> None:
     expected = {device.id: lead_s for device, lead_s in zip(world.up(), leads_s, strict=True)}
     for device in world.up():
-        members = (one for one in describe(device.node.slots[0]).members if one.is_present)
+        members = (one for one in device.node.status().members if one.is_present)
         assert {one.node: one.clock_ahead_s for one in members} == pytest.approx(expected, abs=2)
 
 

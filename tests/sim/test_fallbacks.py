@@ -26,7 +26,7 @@ def house(seed: int = 0, budgets_mb: list[int] = BOTH_FIT, **options: float) -> 
 
 def answering(world: DemandWorld) -> str:
     """It must be the same on all devices."""
-    (name,) = {node.residency.target("house") for node in world.nodes()}
+    (name,) = {node.view.models.target("house") for node in world.nodes()}
     return name
 
 

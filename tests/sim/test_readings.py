@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from coeld.agent.bus.feed import GossipFeed
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.host.sensors import Sensors
 from coeld.sizing.readings import Readings
 from coeld.swarm.events import ResourcesSampled
@@ -44,11 +45,11 @@ def test_readings_reach_the_status_and_the_gossip_of_another_member() -> None:
     sender, receiver = world.up()
     world.feed(sender, ResourcesSampled(replace(sender.spec.resources(), readings=PRESSED)))
     world.run(5)
-    shown = {one.node: one.readings for one in describe(receiver.node.slots[0]).members}
+    shown = {one.node: one.readings for one in describe(receiver.node.view.slots[0]).members}
     assert shown == {sender.id: PRESSED, receiver.id: Readings()}
 
     async def first_line() -> bytes:
-        return await anext(GossipFeed(receiver.node).follow())
+        return await anext(GossipFeed(NodeWatch(receiver.node.view)).follow())
 
     known = msgspec.json.decode(asyncio.run(first_line()), type=AnyGossipLine)
     (line,) = (each for each in GossipView().lines(known) if " readings " in each)

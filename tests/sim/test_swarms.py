@@ -72,7 +72,7 @@ def test_who_is_about_to_leave_is_replaced_before_it_goes(seed: int) -> None:
     leaver = world.devices[min(world.layout.holders)]
     world.resample(leaver, sparing=True)
     world.run(0.1)
-    took_s = world.run_until(lambda: not leaver.node.still_needed(), 20)
+    took_s = world.run_until(lambda: not leaver.node.view.still_needed(), 20)
     assert took_s <= 0.8
     world.leave(leaver)
     for _ in range(100):
@@ -85,7 +85,7 @@ def test_who_cannot_be_replaced_is_not_kept_from_leaving() -> None:
     world.run(6)
     world.resample(world.device(0), sparing=True)
     world.run(0.1)
-    assert not any(device.node.still_needed() for device in world.up())
+    assert not any(device.node.view.still_needed() for device in world.up())
 
 
 def test_a_device_that_goes_dark_without_a_word_is_replaced_within_six_seconds() -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from coeld.agent.bus import feed as feed_module
 from coeld.agent.bus.feed import GossipFeed
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.swarm.auction_status import _reason, describe_auction, owners
 from coeld.swarm.deployment.auction import Auction
 from coeld.swarm.deployment.triggers import GRACE_S
@@ -28,8 +29,14 @@ from lab.simulation.fleets import WIFI, granite, settle, spec, started, world_of
 HOSTILE = "\x1b[2J\x9b\u202e" + "厨房" * 28
 
 
+def watched(world) -> NodeWatch:
+    watch = NodeWatch((node := world.device(0).node).view)
+    world.observers.append(lambda _device, _event: watch.show(node.view))
+    return watch
+
+
 def auction(world, device) -> AuctionStatus:
-    slot = device.node.slots[0]
+    slot = device.node.view.slots[0]
     found = describe_auction(slot.placement, slot.swarm, device.clock(world.now))
     return msgspec.json.decode(msgspec.json.encode(found), type=AuctionStatus)
 
@@ -110,7 +117,7 @@ def test_an_offer_that_arrives_after_the_winning_bid_outlasts_its_device() -> No
     state.auction = Auction(opens_at=world.now + GRACE_S)
     for view in without, swarm, without:
         state.auction.step(view, world.now)
-    offers = describe_auction(state, without, world.now).offers
+    offers = describe_auction(state.view(), without, world.now).offers
     assert {offer.node for offer in offers if offer.share} == set(swarm.records)
 
 
@@ -165,7 +172,7 @@ def test_gossip_shows_each_piece_of_news_once() -> None:
     world = world_of(0, granite(), [spec(granite(), 0.6)] * 3)
     world.start_all()
     world.run(0.3)
-    feed, view = GossipFeed(world.device(0).node), GossipView()
+    feed, view = GossipFeed(watched(world)), GossipView()
     world.watchers.append(lambda _w, _d, e: isinstance(e, Publish) and feed.note(e.message))
     lines, me = feed.follow(), world.device(0).node.perception
 
@@ -202,7 +209,7 @@ async def _next(lines) -> bytes:
 def test_a_slow_reader_gets_the_latest_records_in_place_of_a_backlog(monkeypatch) -> None:
     monkeypatch.setattr(feed_module, "BACKLOG_BYTES_MAX", 1000)
     world = started(0, granite(), [spec(granite(), 1.2)])
-    feed, me = GossipFeed(world.device(0).node), world.device(0).id
+    feed, me = GossipFeed(watched(world)), world.device(0).id
 
     async def read() -> None:
         slow, fast = feed.follow(), feed.follow()

@@ -24,10 +24,10 @@ from coeld.agent.forwarding import protocol
 from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.forwarding.frame_writer import TOKENS_INTERVAL_S, FrameWriter
 from coeld.agent.forwarding.protocol import ForwardedRequest, Frame, LoadQuery, SharedRecall
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.support.tasks import run_until
 from coeld.errors import CoeldError, NoModel, Overloaded, Unavailable, Updating
 from coeld.ids import ModelHash, NodeId
-from coeld.swarm.node import Node
 from coeld.wire.health import Condition
 from coeld.wire.ipc.failure import NO_MEMORY, Failure
 from coeld.wire.requests import Done, TokensSent
@@ -40,7 +40,7 @@ Work = Callable[[Request, NodeId, SendFrame], Awaitable[None]]
 class Coordinating:
     """Serves `routes` to present members only, which also closes them on a lone device."""
 
-    def __init__(self, forwarder: Forwarder, engine: EngineClient, node: Node) -> None:
+    def __init__(self, forwarder: Forwarder, engine: EngineClient, node: NodeWatch) -> None:
         self._forwarder, self._engine, self._node = forwarder, engine, node
         self.routes = [
             Route(protocol.GENERATE_PATH, partial(self._stream, self._generate), methods=["PUT"]),
@@ -71,7 +71,7 @@ class Coordinating:
             answering = _reporting_errors(partial(work, request, entry), send)
             return run_until(self._beat(entry, deadline_s, send), answering)
 
-        tables = (slot.placement.table for slot in self._node.slots if slot.placement)
+        tables = (each.table for each in self._node.view.placements)
         grace_s = max((table.grace_s.get(self._forwarder.me, 0.0) for table in tables), default=0.0)
         interval_s = min(TOKENS_INTERVAL_S, deadline_s / protocol.BEATS_PER_DEADLINE)
         return _FramesResponse(answer, deadline_s + grace_s, interval_s)
@@ -130,7 +130,7 @@ class Coordinating:
     def _ready_client(self, order: ForwardedRequest) -> ModelClient:
         """Raises Unavailable."""
         client = self._client(order.model)
-        if client is None or client.model is None or not self._node.slots[client.index].ready:
+        if client is None or client.model is None or not self._node.view.slots[client.index].ready:
             raise NoModel("it has not loaded this version of the model")
         if why := self._engine.health.excluded_coordinators().get(self._forwarder.me):
             raise Unavailable(why)

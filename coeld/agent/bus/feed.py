@@ -13,8 +13,8 @@ from typing import Final
 
 import msgspec
 
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.sizing.lot_sets import from_bytes
-from coeld.swarm.node import Node
 from coeld.swarm.node_status import STATES
 from coeld.wire.layout import Layout, decode_layout
 from coeld.wire.messages import Beat, Delta, Message, SyncRequest
@@ -37,7 +37,7 @@ BACKLOG_BYTES_MAX: Final = 1 << 20
 
 
 class GossipFeed:
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: NodeWatch) -> None:
         self._node = node
         self._readers: set[asyncio.Event] = set()
         self._backlog: deque[bytes] = deque()
@@ -88,7 +88,7 @@ class GossipFeed:
                 self.backlog_bytes = 0
 
     def _known(self, missed: int) -> bytes:
-        records = map(self._record, self._node.perception.present())
+        records = map(self._record, self._node.view.devices.present)
         return _encoded(KnownLine(time.time(), [*records], missed))
 
     def _line(self, message: Message) -> GossipLine:
@@ -146,7 +146,7 @@ class GossipFeed:
 
     def _bids(self, model: ModelRecord) -> Iterator[Layout]:
         """Yield the valid bids in a record, if this device has the same model open."""
-        demands = (slot.placement.demand for slot in self._node.slots if slot.placement)
+        demands = (each.demand for each in self._node.view.placements)
         if demand := next((each for each in demands if each.model == model.hash), None):
             for bid in model.bids:
                 with suppress(ValueError):

@@ -26,13 +26,13 @@ from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from coeld import state_files
 from coeld.agent.bus.discovery import opened
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.support.tasks import aligned_delay_s, run_until
 from coeld.diagnosis.advice import has_other_key
 from coeld.host.address import network_changes, served_address
 from coeld.host.disk_threads import queue_state_write
 from coeld.settings.api import ApiSettings
 from coeld.swarm.events import Event, NameClaimed
-from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.name_election import NameElection
 from coeld.wire.records import NO_CLAIM, NameClaim
 from coeld.wire.status_network import NetworkStatus, SharedNameStatus
@@ -55,12 +55,11 @@ class SharedName(RecordUpdateListener):
         self,
         api: ApiSettings,
         state_dir: Path,
-        perception: Perception,
+        node: NodeWatch,
         deliver: Callable[[Event], None],
     ) -> None:
-        self._api, self._perception, self._deliver = api, perception, deliver
+        self._api, self._node, self._deliver = api, node, deliver
         self._name, self._file = f"{api.mdns_name}.local", state_dir / RIVAL_FILE
-        self._others = perception.membership.members.values()
         self._can_answer = self._is_locked_out = self._must_defend = self._is_split = False
         self._saved_rival = ""
         with contextlib.suppress(OSError, ValueError):
@@ -73,7 +72,7 @@ class SharedName(RecordUpdateListener):
         `is_split`: some members have an incompatible version, so the rival may be one of them."""
         self._is_split = is_split
         self._can_answer = state in ("ready", "degraded")
-        is_alone = len(self._perception.present()) == 1
+        is_alone = not self._node.view.devices.others
         has_old_key = is_alone and any(map(has_other_key, network.paths))
         self._is_locked_out = has_old_key or bool(network.excluded_by)
 
@@ -128,15 +127,16 @@ class SharedName(RecordUpdateListener):
         for record in (update.new for update in records):
             is_ours = record.key == f"{self._name}." and not record.is_expired(now)
             if is_ours and isinstance(record, DNSAddress) and len(record.address) in (4, 16):
-                address, me = str(ip_address(record.address)), self._perception.me
-                self._election.heard(address, me, self._others, time.monotonic())
+                address, devices = str(ip_address(record.address)), self._node.view.devices
+                me, others = devices.me, devices.members.values()
+                self._election.heard(address, me, others, time.monotonic())
                 self._must_defend |= address != me.name_claim.address
 
     async def _follow(self, zeroconf: AsyncZeroconf, address: str) -> None:
         """Announce or withdraw the name, as the election decides."""
         info = AsyncServiceInfo(
             SERVICE,
-            f"{self._api.mdns_name}-{self._perception.me.origin}.{SERVICE}",
+            f"{self._api.mdns_name}-{self._node.view.devices.me.origin}.{SERVICE}",
             port=self._api.tcp_port,
             parsed_addresses=[address],
             server=f"{self._name}.",
@@ -144,8 +144,9 @@ class SharedName(RecordUpdateListener):
         )
         holds = False
         while True:
-            me = self._perception.me
-            held, holds = holds, self._election.decide(me, self._others, time.monotonic())
+            devices = self._node.view.devices
+            me, others = devices.me, devices.members.values()
+            held, holds = holds, self._election.decide(me, others, time.monotonic())
             name = "" if self._is_locked_out or self._namesake() else self._name
             if (claim := NameClaim(name, address, self._can_answer, holds)) != me.name_claim:
                 self._deliver(NameClaimed(claim))
@@ -161,7 +162,7 @@ class SharedName(RecordUpdateListener):
 
     def _namesake(self) -> str | None:
         """Return the address of a member whose own host name is the swarm's name."""
-        present = self._perception.present()
+        present = self._node.view.devices.present
         return next((one.host for one in present if one.name.lower() == self._api.mdns_name), None)
 
     def _save_rival(self) -> None:

@@ -20,6 +20,7 @@ from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.repair.replication import Replication
 from coeld.agent.shared_state.replica import Replica
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.support.tasks import run_until
 from coeld.agent.weights.library import Library
 from coeld.agent.weights.transfers import Transfers
@@ -46,8 +47,8 @@ from coeld.swarm.events import (
 )
 from coeld.swarm.models.conflicts import conflicts, loses_name
 from coeld.swarm.models.installs import pending
+from coeld.swarm.models.models_view import ModelsView, UseView
 from coeld.swarm.models.selection import missing_bytes
-from coeld.swarm.node import Node
 from coeld.swarm.table.aliases import defaults_of, next_entry, plain_alias, targets, with_fallbacks
 from coeld.swarm.table.deletions import is_deleted, pending_deletions, with_deletion, with_done
 from coeld.wire.defaults import NO_DEFAULTS, Defaults
@@ -57,7 +58,6 @@ from coeld.wire.status import ModelStatus
 
 REMOVE_S: Final = 5.0
 """A removal or an unloading is awaited this long. It continues if answers still use the model."""
-REMOVE_POLL_S: Final = 0.025
 
 
 class Models:
@@ -66,7 +66,7 @@ class Models:
     def __init__(
         self,
         engine: EngineClient,
-        node: Node,
+        node: NodeWatch,
         transfers: Transfers,
         config: Config,
         replica: Replica,
@@ -74,7 +74,6 @@ class Models:
     ) -> None:
         self._engine, self._node, self._transfers = engine, node, transfers
         self._settings, self._emit = config.engine, emit
-        self._residency = node.residency
         self._configured = config.model.name
         self.requests_max = config.engine.requests_max
         engine.embeddings.idle_s = config.model.idle_s or math.inf
@@ -93,6 +92,10 @@ class Models:
         """Watch the store until cancelled."""
         await self.library.run(self._after_scan)
 
+    @property
+    def _view(self) -> ModelsView:
+        return self._node.view.models
+
     def _table_changed(self) -> None:
         table, digest = self._replica.table, self._replica.digest
         self._emit(
@@ -102,25 +105,25 @@ class Models:
 
     async def _after_scan(self) -> None:
         self._confirm_deletions()
-        self._engine.embeddings.expire(self._residency.models)
-        present = self._node.perception.present()
+        self._engine.embeddings.expire(self._view.served)
+        present = self._node.view.devices.present
         self._holders = self._away() | {m.name: (m, r) for r in present for m in r.installed}
         self.replication.swarm_models = frozenset(self._holders)
         for model in self.library.listed.models:
-            served = self._residency.models.get(model.name, model)
+            served = self._view.served.get(model.name, model)
             if loses_name(model, served):
-                await self.library.keep(model, is_open=model.name in self._residency.residents)
+                await self.library.keep(model, is_open=model.name in self._view.residents)
 
     def _away(self) -> dict[str, tuple[Installed, DeviceRecord]]:
         """Return the models that only devices which are asleep or switched off have."""
-        present = {record.origin for record in self._node.perception.present()}
-        unserved = self._holders.keys() - self._residency.models.keys()
+        present = {record.origin for record in self._node.view.devices.present}
+        unserved = self._holders.keys() - self._view.served.keys()
         return {
             name: (model, holder)
             for name, (model, holder) in self._holders.items()
             if name in unserved
             and holder.origin not in present
-            and not is_deleted(self._residency.table.pending_deletions, holder.origin, model)
+            and not is_deleted(self._view.pending_deletions, holder.origin, model)
         }
 
     # Names and aliases
@@ -128,15 +131,15 @@ class Models:
     @property
     def default(self) -> str:
         """Name the model for requests without one. A device that has none takes the swarm's."""
-        if alias := self._residency.fallbacks.default_alias:
-            return self._residency.target(alias)
-        return self.library.listed.default or next(iter(self._residency.residents), "")
+        if alias := self._view.default_alias:
+            return self._view.target(alias)
+        return self.library.listed.default or next(iter(self._view.residents), "")
 
     def listing(self) -> list[Installed]:
         """List the installed models, and then each again under its aliases. Many clients select
         the first entry, so that one answers as a request without a model does."""
         models, aliases = {model.name: model for model in self.installed()}, self.aliases()
-        implied = plain_alias(self._replica.table.aliases, self._residency.fallbacks.default_alias)
+        implied = plain_alias(self._replica.table.aliases, self._view.default_alias)
         default = alias_name(self._configured) or implied
         aliased = {
             name: structs.replace(models[to], name=self._label(name))
@@ -151,8 +154,8 @@ class Models:
 
     def aliases(self) -> dict[str, str]:
         """Map each alias to the name of the model that answers for it now."""
-        names, residency = {model.name for model in self.installed()}, self._residency
-        chosen = {alias: residency.target(alias) for alias in residency.fallbacks.aliases}
+        names = {model.name for model in self.installed()}
+        chosen = {alias: self._view.target(alias) for alias in self._view.aliases}
         found = targets(self._replica.table.aliases, names)
         return found | {alias: chosen[alias] for alias in found if chosen.get(alias) in names}
 
@@ -163,12 +166,11 @@ class Models:
 
     def choice(self, wanted: str | None) -> TargetChoice | None:
         """Begin to choose a model, if this name is an alias with fallbacks."""
-        fallbacks = self._residency.fallbacks
-        alias = alias_name(wanted) if wanted else fallbacks.default_alias
-        if alias not in fallbacks.aliases:
+        alias = alias_name(wanted) if wanted else self._view.default_alias
+        if alias not in self._view.aliases:
             return None
         label, used = self._label(alias), self.fallbacks_used
-        return TargetChoice(alias, label, self._residency, self.context_tokens, self._emit, used)
+        return TargetChoice(alias, label, self._node, self.context_tokens, self._emit, used)
 
     def defaults(self, wanted: str | None, model: Installed) -> Defaults:
         """Return the defaults for a request that has found `model` by the name `wanted`."""
@@ -186,13 +188,13 @@ class Models:
 
     def installed(self) -> list[Installed]:
         """List the default first, then chat models, embedding models and rerankers."""
-        models = [*self._residency.models.values(), *(model for model, _ in self._away().values())]
+        models = [*self._view.served.values(), *(model for model, _ in self._away().values())]
         return sorted(models, key=lambda m: (m.name != self.default, m.kind, m.name))
 
     @property
     def is_listed(self) -> bool:
         """Whether the store has been scanned, and the node knows the result."""
-        return self.library.has_scanned and self._residency.store == self.library.listed
+        return self.library.has_scanned and self._view.store == self.library.listed
 
     async def refresh(self) -> None:
         """See what `coeld model add` has installed a moment ago, unless the disk stalls."""
@@ -201,14 +203,13 @@ class Models:
     async def rescan(self) -> None:
         """Work like `refresh`, however long the disk takes."""
         await self.library.scan()
-        while self._residency.store != self.library.listed:  # noqa: ASYNC110 - it is in the inbox
-            await asyncio.sleep(0.001)
+        await self._node.until(lambda: self._view.store == self.library.listed)
 
     async def find(self, wanted: str | None) -> Installed:
         """Return the named model, or the default, if it can answer. Raises UnknownModel,
         NoModel."""
         found = await self.describe(wanted)
-        if found.name not in self._residency.models:
+        if found.name not in self._view.served:
             holder = self._holders[found.name][1]
             raise NoModel(
                 f"{found.name} is on {holder.name or holder.origin}, which is asleep, switched off "
@@ -230,7 +231,7 @@ class Models:
         if installing:
             raise Starting(f"no model can answer yet: {installs[installing]}")
         name = model_name(wanted or self.default)
-        if name == self.default or not (self._residency.models or self.default):
+        if name == self.default or not (self._view.served or self.default):
             raise NoModel(f"no model can answer yet: {self._why_absent()}")
         if why := self.library.errors.get(name) or self.library.errors.get(""):
             raise NoModel(why)
@@ -263,7 +264,7 @@ class Models:
 
     def known(self, wanted: str | None) -> Installed | None:
         """Look a model up by its name or its source, among those of the present devices."""
-        return self._among(self._residency.models, wanted)
+        return self._among(self._view.served, wanted)
 
     def listed(self, wanted: str | None) -> Installed | None:
         """Work like `known`, but also return a model whose devices are away."""
@@ -286,12 +287,12 @@ class Models:
         )
 
     def absent_members(self) -> str:
-        return absent_members(self._node.perception, self._replica.table)
+        return absent_members(self._node.view.devices, self._replica.table)
 
     def _pending_installs(self) -> dict[str, str]:
         here = "is being installed on this device. Ask again when that is done."
         local = {name: f"{name} {here}" for name in self.library.importing}
-        return local | pending(self._node.perception.present())
+        return local | pending(self._node.view.devices.present)
 
     def _why_absent(self) -> str:
         name, root, errors = self.default, self.library.root, self.library.errors
@@ -321,21 +322,21 @@ class Models:
         """Explain why no slot has a model, and what to do."""
         if not self.known(None):
             return self._why_absent()
-        return UNLOADED if self._residency.unloaded else "the default model is being opened"
+        return UNLOADED if self._view.unloaded else "the default model is being opened"
 
     @property
     def is_ready(self) -> bool:
         """Whether the default model can answer, or gets its memory at the next request for it. A
         device without a default is ready if it knows of any model."""
-        name, residency = self.default, self._residency
-        if name not in residency.models:
-            return not name and bool(residency.models)
-        if name not in residency.residents or (client := self.client(name)) is None:
-            return residency.unloaded == name or any(other != name for other in residency.residents)
-        placement = self._node.slots[client.index].placement
-        is_covered = placement is not None and not placement.table.missing_bytes
-        is_loaded = is_covered and client.model is not None and not residency.is_loading(name)
-        return is_loaded or residency.is_cramped(name)
+        name, view = self.default, self._view
+        if name not in view.served:
+            return not name and bool(view.served)
+        if name not in view.residents or (client := self.client(name)) is None:
+            return view.unloaded == name or any(other != name for other in view.residents)
+        slot = self._node.view.slots[client.index]
+        is_covered = slot.placement is not None and not slot.lacks_memory
+        is_loaded = is_covered and client.model is not None and not view.is_loading(name)
+        return is_loaded or view.residents[name].is_cramped
 
     @property
     def obstacle(self) -> str:
@@ -343,7 +344,7 @@ class Models:
         name = self.default
         if not self.is_listed:
             return ""
-        if name not in self._residency.models:
+        if name not in self._view.served:
             if self._pending_installs():
                 return "The model's installation has not finished."
             if self.library.errors.keys() & {"", name}:
@@ -355,8 +356,7 @@ class Models:
             return ""
         if client.failed:
             return "The model cannot be opened."
-        placement = self._node.slots[client.index].placement
-        is_short = placement is not None and placement.table.missing_bytes
+        is_short = self._node.view.slots[client.index].lacks_memory
         return "The present devices do not hold the whole model." if is_short else ""
 
     def context_tokens(self, model: Installed) -> int:
@@ -375,7 +375,7 @@ class Models:
         """Return "closed", "loading" or "open"."""
         if name in self._engine.embeddings.open_until:
             return "open"
-        resident = self._residency.residents.get(name)
+        resident = self._view.residents.get(name)
         if resident is None:
             return "closed"
         return "open" if resident.load_s else "loading"
@@ -386,18 +386,14 @@ class Models:
         if until_s < math.inf:
             return max(0.0, until_s - time.monotonic())
         now_s = asyncio.get_running_loop().time()
-        left_s = self._residency.idle_in_s(name, now_s)
-        use = self._residency.uses.get(name)
-        if name != self.default and use is not None and use.keep_alive_s is not None:
-            is_used = use.running or use.waiting
-            left_s = min(left_s, use.keep_alive_s if is_used else use.warm_until - now_s)
+        left_s = self._view.expires_in_s(name, name == self.default, now_s)
         return max(0.0, left_s) if left_s < math.inf else None
 
     async def unload(self, name: str, by_owner: bool) -> None:
         """Close a chat model once its answers have ended. Only the owner overrides what other
         devices want. Raises BadRequest."""
-        present = self._node.perception.present
-        keepers = [r.name or r.origin for r in present()[1:] if name in (w.name for w in r.wants)]
+        others = self._node.view.devices.others
+        keepers = [r.name or r.origin for r in others if name in (w.name for w in r.wants)]
         if keepers and not by_owner and name == self.default and self.state(name) != "closed":
             raise BadRequest(
                 f"{name} stays open, because other devices use it or have it as their default: "
@@ -406,20 +402,19 @@ class Models:
                 "keep_alive",
             )
         self._emit(UnloadRequested(name, default_too=True, everywhere=by_owner))
-        until_s = time.monotonic() + (REMOVE_S if by_owner else 0)
-        while self._is_open_anywhere(name) and time.monotonic() < until_s:  # noqa: ASYNC110
-            await asyncio.sleep(REMOVE_POLL_S)
+        if by_owner:
+            await self._node.until(lambda: not self._is_open_anywhere(name), REMOVE_S)
 
     def _is_open_anywhere(self, name: str) -> bool:
-        slots = (slot for record in self._node.perception.present() for slot in record.models)
+        slots = (slot for record in self._node.view.devices.present for slot in record.models)
         return any(slot.versions.name == name for slot in slots)
 
     def status(self) -> list[ModelStatus]:
-        records = self._node.perception.present()
+        records = self._node.view.devices.present
         kept = conflicts(model for record in records for model in record.installed)
         aliases, rows = self.aliases(), []
         for model in self.installed():
-            use = self._residency.uses.get(model.name)
+            use = self._view.uses.get(model.name, UseView())
             holders = [r for r in records if any(m.name == model.name for m in r.installed)]
             rows.append(
                 ModelStatus(
@@ -429,8 +424,8 @@ class Models:
                     state=self.state(model.name),
                     disk_bytes=model.disk_bytes,
                     devices=sorted(record.origin for record in holders),
-                    running=len(use.running) if use else 0,
-                    waiting=len(use.waiting) if use else 0,
+                    running=use.running,
+                    waiting=use.waiting,
                     conflicts=sorted(name for name in kept if kept[name] == model.name),
                     aliases=[name for name in aliases if aliases[name] == model.name],
                     missing_bytes=missing_bytes(model, records),
@@ -445,7 +440,7 @@ class Models:
         self.library.not_deleted.pop(name, None)
         copies = {
             *self.installed(),
-            *(m for r in self._node.perception.present() for m in r.installed),
+            *(m for r in self._node.view.devices.present for m in r.installed),
         }
         table, members = self._replica.table, self._members()
         for model in copies:
@@ -454,23 +449,21 @@ class Models:
         self._holders.pop(name, None)
         self._replica.accept(table)  # a full disk must not prevent what frees it
         await self._replica.save()
-        until_s = time.monotonic() + REMOVE_S
-        while self._lingers(name) and time.monotonic() < until_s:  # noqa: ASYNC110 - by gossip
-            await asyncio.sleep(REMOVE_POLL_S)
+        await self._node.until(lambda: not self._lingers(name), REMOVE_S)
         if why := self.library.not_deleted.get(name):
             raise ModelError(f"{name} could not be removed from this device: {why}")
         if defaults_of(self._replica.table.aliases, name, name):
             await self.set_alias(name, "")
 
     def being_removed(self, name: str) -> bool:
-        return self._node.node_id in self._deleting(name)
+        return self._node.view.devices.me.origin in self._deleting(name)
 
     def _members(self) -> set[NodeId]:
         """A swarm without a key knows only the devices that gossip remembers."""
-        perception = self._node.perception
-        running = {record.origin for record in perception.present()}
+        devices = self._node.view.devices
+        running = {record.origin for record in devices.present}
         if self._replica.key is None:
-            return running.union(perception.membership.members)
+            return running.union(devices.members)
         return running.union(row.id for row in self._replica.table.members if not row.left)
 
     def _deleting(self, name: str) -> set[NodeId]:
@@ -483,7 +476,7 @@ class Models:
         long while answers use it."""
         if name in self.library.not_deleted:
             return False
-        present = self._node.perception.present()
+        present = self._node.view.devices.present
         if any(model.name == name for record in present for model in record.installed):
             return True
         is_answering = any(
@@ -495,6 +488,8 @@ class Models:
     def _confirm_deletions(self) -> None:
         if "" in self.library.errors:  # an unreadable store may still have them
             return
-        opened = (resident.model for resident in self._residency.residents.values())
+        opened = (resident.model for resident in self._view.residents.values())
         held = [*self.library.listed.models, *opened]
-        self._replica.accept(with_done(self._replica.table, self._node.node_id, held))
+        self._replica.accept(
+            with_done(self._replica.table, self._node.view.devices.me.origin, held)
+        )

@@ -1,13 +1,14 @@
 """Chooses the model for one request to an alias with fallbacks, until its first token."""
 
-import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.support.tasks import run_until
 from coeld.errors import (
     CoeldError,
@@ -18,13 +19,11 @@ from coeld.errors import (
     RequestError,
 )
 from coeld.swarm.events import AliasRequested, Event
-from coeld.swarm.models.residency import Residency
+from coeld.swarm.models.models_view import ModelsView
 from coeld.wire.demand import Installed
 from coeld.wire.requests import Admitted, AnswerEvent, Done, PromptProgress
 from coeld.wire.status import FallbackStatus
 
-POLL_S: Final = 0.1
-"""Until its first token, a request checks this often whether its model has lost its devices."""
 MODEL_PARAMS: Final = "messages", "tools", "suffix", "context"
 """Another model may accept a request that was refused for one of these fields."""
 
@@ -36,7 +35,7 @@ class TargetChoice:
         self,
         alias: str,
         label: str,
-        residency: Residency,
+        node: NodeWatch,
         context_tokens: Callable[[Installed], int],
         emit: Callable[[Event], None],
         fallbacks_used: Counter[str],
@@ -44,10 +43,10 @@ class TargetChoice:
         """`label` is the alias as its owner wrote it. `fallbacks_used` counts, by alias, the
         answers that its first target has not given."""
         self.alias, self.label = alias, label
-        self._residency, self._fallbacks = residency, residency.fallbacks
+        self._node = node
         self._context_tokens, self._emit = context_tokens, emit
         self._fallbacks_used = fallbacks_used
-        self.targets = self._fallbacks.aliases[alias]
+        self.targets = node.view.models.aliases[alias]
         self._failures: dict[str, CoeldError] = {}
 
     def activate(self, keep_alive_s: float | None) -> None:
@@ -69,7 +68,8 @@ class TargetChoice:
             is_final = False
             try:
                 async with contextlib.aclosing(start(self._model(name))) as events:
-                    while step := await run_until(self._lost(name), _one(events)):
+                    is_lost = partial(self._is_lost, name)
+                    while step := await run_until(self._node.until(is_lost), _one(events)):
                         if is_final := not isinstance(step[0], Admitted | PromptProgress | None):
                             self._fallbacks_used[self.alias] += name != self.targets[0]
                             on_chosen(name)
@@ -86,17 +86,18 @@ class TargetChoice:
         raise self._refusal()
 
     def _next(self) -> str:
-        if self.alias in self._fallbacks.aliases:
-            return self._residency.target(self.alias, self._failures)
+        if self.alias in (models := self._node.view.models).aliases:
+            return models.target(self.alias, self._failures)
         return next((name for name in self.targets if name not in self._failures), "")
 
     def _model(self, name: str) -> Installed:
-        model = self._residency.models.get(name)
+        models = self._node.view.models
+        model = models.served.get(name)
         if model is None or model.kind != "chat":
             raise NoModel("no running device has it. Wake one, or install it: `coeld model add`.")
-        if self._failures and name in self._fallbacks.lost:
-            raise NotCovered(f"{self._fallbacks.why_unusable(name)}.")
-        if name not in self._residency.residents:
+        if self._failures and name in models.lost:
+            raise NotCovered(f"{models.why_unusable[name]}.")
+        if name not in models.residents:
             self._check_worth_opening(model)
         return model
 
@@ -109,13 +110,10 @@ class TargetChoice:
             if isinstance(failure, ContextTooLong) and tokens <= _context_of(failure):
                 raise ContextTooLong(f"its context has only {tokens} tokens.", failure.param)
 
-    async def _lost(self, name: str) -> None:
-        """Return when this model is unusable, and another would be chosen."""
-        while True:
-            await asyncio.sleep(POLL_S)
-            is_chosen = self.alias not in self._fallbacks.aliases or self._next() == name
-            if not (is_chosen or self._fallbacks.is_usable(name)):
-                return
+    def _is_lost(self, name: str) -> bool:
+        """Return whether this model is unusable, and another would be chosen."""
+        models = self._node.view.models
+        return self.alias in models.aliases and not models.is_usable(name) and self._next() != name
 
     def _refusal(self) -> CoeldError:
         """Join the reasons. An overflow decides the kind of error, because clients then shorten the
@@ -126,12 +124,12 @@ class TargetChoice:
         return error.copy(f"No target of {self.label} can take this request. {reasons}")
 
 
-def fallback_status(residency: Residency, fallbacks_used: Counter[str]) -> list[FallbackStatus]:
+def fallback_status(models: ModelsView, fallbacks_used: Counter[str]) -> list[FallbackStatus]:
     rows = []
-    for alias, targets in residency.fallbacks.aliases.items():
-        answering, why_not = residency.target(alias), residency.fallbacks.why_unusable
-        passed = targets if why_not(answering) else targets[: targets.index(answering)]
-        reasons = [why_not(name) or f"{name} is loading" for name in passed]
+    for alias, targets in models.aliases.items():
+        answering, why_not = models.target(alias), models.why_unusable
+        passed = targets if why_not[answering] else targets[: targets.index(answering)]
+        reasons = [why_not[name] or f"{name} is loading" for name in passed]
         reason = "; ".join(reasons) or "the running devices hold it"
         rows.append(FallbackStatus(alias, [*targets], answering, reason, fallbacks_used[alias]))
     return rows

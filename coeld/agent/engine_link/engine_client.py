@@ -30,7 +30,7 @@ from coeld.host.memfd import memfd_create
 from coeld.host.sensors import UNKNOWN, Speeds
 from coeld.ids import NodeId
 from coeld.store.store import Store
-from coeld.swarm.events import EngineStarted, EngineStopped, Event, Tick
+from coeld.swarm.events import EngineStarted, EngineStopped, Event
 from coeld.swarm.health.watchdog import CHECK_S, Watchdog
 from coeld.wire.deaths import LOG_BYTES, Death, unpack_work
 from coeld.wire.demand import SLOTS_MAX
@@ -177,6 +177,11 @@ class EngineClient:
         stats = await self.stats() if any(slot.model for slot in self.slots) else None
         return math.inf if stats is None or stats.idle_s is None else stats.idle_s
 
+    def set_health(self, change: SetHealth) -> None:
+        """Take a change that the node has made to its health table."""
+        self.health.merge(change.finding)
+        self._send(change)
+
     def use_paths(self, paths: Mapping[NodeId, ChosenPath | None]) -> None:
         """Have this engine, and later ones, connect to other devices on these paths."""
         self._paths = paths
@@ -200,13 +205,6 @@ class EngineClient:
 
         Raises StartError when the very first one cannot start.
         """
-        try:
-            await self._keep_running()
-        finally:
-            for slot in self.slots:
-                slot.is_stopped = True
-
-    async def _keep_running(self) -> None:
         loop = asyncio.get_running_loop()
         pause_s = RESTART_S[0]
         while True:
@@ -295,7 +293,6 @@ class EngineClient:
         error = EngineGone(text)
         error.nodes = None if _is_stopping() else (self.health.me,)
         for slot in self.slots:
-            slot.is_stopped = _is_stopping()  # a starting engine takes a while to end
             slot.engine_gone(error)
         self.embeddings.engine_gone(error)
         self._watchdog = Watchdog(self.health)
@@ -331,10 +328,8 @@ class EngineClient:
     def _noted(self, finding: Finding) -> None:
         """Act on a change that the agent has made to the health table."""
         self._send(SetHealth(finding))
-        if finding.node != self.health.me or not finding.is_own:
-            return
-        self._emit(Tick())  # the node has to gossip it
-        if finding.condition is Condition.HUNG and finding.why:
+        self._emit(HealthChanged(finding))
+        if (finding.node, finding.condition) == (self.health.me, Condition.HUNG) and finding.why:
             log.warning("the engine makes no progress, so other members take over its answers")
             text = "the engine makes no progress. Ask again, and see `coeld status`."
             for requests in self.embeddings.requests, *(slot.requests for slot in self.slots):
@@ -367,7 +362,7 @@ class EngineClient:
                 self.on_peer_silent(node)
             case HealthChanged(finding):
                 self.health.merge(finding)
-                self._emit(Tick())  # the node may have to gossip it
+                self._emit(event)
             case events.ShareRecall():
                 self.on_recall(event)
             case events.EngineReady() | events.StartFailed():

@@ -98,8 +98,6 @@ class ModelClient:
         """Requests are for the model with this name and context length: the open one, or the one
         whose next version is being opened."""
         self._failed_starts = 0
-        self.is_stopped = False
-        """No engine will start again."""
         self.is_prepared = False
         """The engine was told to get ready to coordinate the open model."""
         self.gpu = GpuStatus()

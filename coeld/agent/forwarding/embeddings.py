@@ -1,6 +1,5 @@
 """Runs an encoder on the member that finishes first, or on another one if that fails."""
 
-import asyncio
 import contextlib
 import logging
 from collections.abc import Collection
@@ -13,23 +12,22 @@ from coeld.agent.forwarding.choice import RequestOutline, encoder_candidates, to
 from coeld.agent.forwarding.chooser import PendingChoice
 from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.forwarding.members import Awaited
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.errors import CoeldError, ModelError, NoModel, PeerError, PeerGone, Starting, Unavailable
 from coeld.ids import NodeId
-from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.summary import Prediction
 from coeld.wire.demand import Installed
 from coeld.wire.requests import Embedded
 
 START_S: Final = 120.0
 """A request waits this long for an engine that is starting."""
-RETRY_S: Final = 0.25
 
 log = logging.getLogger(__name__)
 
 
 class EncoderForwarder:
-    def __init__(self, forwarder: Forwarder, engine: EngineClient, perception: Perception) -> None:
-        self._forwarder, self._engine, self._perception = forwarder, engine, perception
+    def __init__(self, forwarder: Forwarder, engine: EngineClient, node: NodeWatch) -> None:
+        self._forwarder, self._engine, self._node = forwarder, engine, node
 
     async def embed(self, model: Installed, order: EncoderRequest) -> Embedded:
         """Raises CoeldError."""
@@ -43,19 +41,18 @@ class EncoderForwarder:
             node, tokens = await self._forwarder.chooser.choose(choice)
             if node is None:
                 starting = [n for n, error in failures.items() if isinstance(error, Starting)]
-                if not starting or self._engine.health.clock() >= until_s:
+                if not starting or self._node.is_closed or self._engine.health.clock() >= until_s:
                     raise _outcome(model, failures.values())
                 del failures[starting[0]]
-                await asyncio.sleep(RETRY_S)
+                await self._node.next_view(START_S)
                 continue
             try:
                 return await self._attempt(node, order, tokens)
             except (PeerError, Unavailable, ModelError) as exc:
                 failures[node] = exc.with_traceback(None)
                 if not isinstance(exc, Starting):
-                    log.warning(
-                        "%s failed on %s: %s", model.name, self._perception.name_of(node), exc
-                    )
+                    name = self._node.view.devices.name_of(node)
+                    log.warning("%s failed on %s: %s", model.name, name, exc)
 
     async def unload(self, model: Installed) -> None:
         for node in self._candidates(model, ()):
@@ -63,8 +60,9 @@ class EncoderForwarder:
                 await self._attempt(node, EncoderRequest(model.name, [], keep_alive_s=0), 0)
 
     def _candidates(self, model: Installed, failed: Collection[NodeId]) -> dict[NodeId, Prediction]:
-        records = [each for each in self._perception.present() if each.origin not in failed]
-        left_out = {*self._engine.health.excluded_coordinators(), *self._perception.suspects()}
+        devices = self._node.view.devices
+        records = [each for each in devices.present if each.origin not in failed]
+        left_out = {*self._engine.health.excluded_coordinators(), *devices.suspects}
         return encoder_candidates(model, records, left_out)
 
     async def _attempt(self, node: NodeId, order: EncoderRequest, tokens: int) -> Embedded:

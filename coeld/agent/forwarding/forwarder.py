@@ -11,7 +11,6 @@ import time
 from collections.abc import AsyncGenerator, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -30,6 +29,7 @@ from coeld.agent.forwarding.serving_view import (
     view_of_others,
 )
 from coeld.agent.support.http_client import HttpPeer
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.errors import (
     Updating,
 )
@@ -49,7 +49,6 @@ from coeld.swarm.health.attempts import (
     WaitUntil,
 )
 from coeld.swarm.health.quarantine import Quarantine
-from coeld.swarm.node import Node
 from coeld.swarm.summary import Prediction
 from coeld.wire.deaths import ID_BITS
 from coeld.wire.health import Condition, HealthTable
@@ -67,8 +66,6 @@ from coeld.wire.requests import (
     TokensSent,
 )
 
-POLL_S: Final = 0.02
-
 log = logging.getLogger(__name__)
 
 
@@ -85,15 +82,15 @@ class Forwarder:
 
     def __init__(
         self,
-        node: Node,
+        node: NodeWatch,
         settings: EngineSettings,
         health: HealthTable,
         peer: Callable[[DeviceRecord], HttpPeer],
         doubt: Callable[[NodeId], None],
     ) -> None:
-        self._node, self._settings, self.me = node, settings, node.node_id
+        self._node, self._settings, self.me = node, settings, health.me
         self._health = health
-        self.members = MemberCalls(node.perception, peer, doubt, health)
+        self.members = MemberCalls(node, peer, doubt, health)
         self.ledger = Ledger()
         self.counts = RequestCounts()
         """Counts what the engine does not: relayed requests and their tokens."""
@@ -112,7 +109,7 @@ class Forwarder:
     ) -> AsyncGenerator[AnswerEvent, None]:
         """Work like `client.generate`. `on_assigned` gets the name of each coordinator before its
         first event, or "" for this device."""
-        has_others, pinned = bool(self._node.perception.present()[1:]), self._pinned(ask)
+        has_others, pinned = bool(self._node.view.devices.others), self._pinned(ask)
         trace_id, clock = secrets.randbits(ID_BITS), self._health.clock
         attempts = Attempts(trace_id, ask, self._quarantine, clock())
         job = _Job(client, has_others and protocol.can_carry(pinned), attempts, on_assigned)
@@ -142,12 +139,12 @@ class Forwarder:
                     failed = Failed(coordinator, exc.with_traceback(None), continuation.was_waiting)
                 continuation.interrupted(coordinator)
                 await self._obey(job, failed)
-                name = self._node.perception.name_of(coordinator)
+                name = self._node.view.devices.name_of(coordinator)
                 log.warning(
                     "%s: an answer continues without %s: %s", model.name, name, failed.error
                 )
         except asyncio.CancelledError:
-            for report in attempts.abandoned(self._node.perception.present()):
+            for report in attempts.abandoned(self._node.view.devices.present):
                 client.emit(report)
             raise
 
@@ -188,10 +185,10 @@ class Forwarder:
         return self._coordinators(job.client, job.attempts.failures) if may_forward else {}
 
     def _view(self, client: ModelClient) -> ServingView | None:
-        slot, perception = self._node.slots[client.index], self._node.perception
+        slot = self._node.view.slots[client.index]
         if slot.placement:
             return own_view(slot)
-        inputs = perception.market, perception.supply, client.versions
+        inputs = slot.devices.revision, client.versions
         before, view = self._views.get(client.index, (None, None))
         if inputs != before:
             view = view_of_others(slot, client.versions)
@@ -203,11 +200,11 @@ class Forwarder:
     ) -> dict[NodeId, Prediction]:
         if (view := self._view(client)) is None:
             return {}
-        (swarm, layout, absent), perception = view, self._node.perception
-        left_out = {*without, *self._health.excluded_coordinators(), *perception.suspects()}
+        (swarm, layout, absent), devices = view, self._node.view.devices
+        left_out = {*without, *self._health.excluded_coordinators(), *devices.suspects}
         if layout.blocks(absent | left_out):
             absent |= left_out
-        inputs = perception.market, perception.supply, layout, absent, left_out
+        inputs = devices.revision, layout, absent, left_out
         before, speeds = self._speeds.get(client.index, (None, {}))
         if inputs != before:
             speeds = candidates(swarm, layout, absent, left_out) if swarm.present[1:] else {}
@@ -220,7 +217,7 @@ class Forwarder:
         """Return when the request is to be tried. Raises CoeldError if it is refused."""
         decision = job.attempts.step(outcome, self._situation(job))
         while isinstance(decision, WaitUntil):
-            await asyncio.sleep(POLL_S)
+            await self._node.next_view(decision.at - self._health.clock())
             decision = job.attempts.step(None, self._situation(job))
         if isinstance(decision, Refuse):
             for event in decision.events:
@@ -228,8 +225,8 @@ class Forwarder:
             raise decision.error
 
     def _situation(self, job: _Job) -> Situation:
-        client, perception = job.client, self._node.perception
-        slot, model = self._node.slots[client.index], client.model
+        client, devices = job.client, self._node.view.devices
+        slot, model = self._node.view.slots[client.index], client.model
         if model is None and job.can_forward and (view := self._view(client)):
             model = view.swarm.demand
         if slot.placement is None:
@@ -241,12 +238,12 @@ class Forwarder:
         lacks_engine = client.cannot_start and not others_have_room(slot, client.versions)
         return Situation(
             self._health.clock(),
-            perception.present(),
-            perception.name_of,
+            devices.present,
+            devices.name_of,
             model or client.not_ready(),
             is_served,
             can_recover=not (client.failed or lacks_engine),
-            is_stopping=client.is_stopped,
+            is_stopping=self._node.is_closed,
         )
 
     def _attempt(
@@ -265,7 +262,7 @@ class Forwarder:
             self.ledger.keep(model.model, outline.kept)
             job.on_assigned("")
             return client.generate(ask)
-        job.on_assigned(self._node.perception.name_of(coordinator))
+        job.on_assigned(self._node.view.devices.name_of(coordinator))
         member, silent = self._awaited(client, coordinator), (*self._health.just_silent(),)
         order = ForwardedRequest(
             model.model, self.kv_bits(model), ask, tokens, outline.kept, silent
@@ -294,12 +291,12 @@ class Forwarder:
             self.counts.tokens += done.completion_tokens - len(continuation.tokens)
             job.client.emit(RequestsCounted(1, done.prompt_tokens, done.completion_tokens))
             nodes = map(NodeId, dict.fromkeys((coordinator, *done.devices)))
-            names = tuple(map(self._node.perception.name_of, nodes))
+            names = tuple(map(self._node.view.devices.name_of, nodes))
             shown[-1] = replace(done, coordinator=names[0], devices=names)
         return shown
 
     def _awaited(self, client: ModelClient, node: NodeId) -> Awaited:
-        placement = self._node.slots[client.index].placement
+        placement = self._node.view.slots[client.index].placement
         grace_s = placement.table.grace_s.get(node, 0.0) if placement else 0.0
         client.watch(node, is_overdue=False)
         return Awaited(node, grace_s, lambda: client.watch(node, is_overdue=True))

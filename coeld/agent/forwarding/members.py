@@ -11,10 +11,10 @@ import msgspec
 from coeld.agent.forwarding import protocol
 from coeld.agent.forwarding.protocol import LoadQuery, MemberLoad, SharedRecall
 from coeld.agent.support.http_client import HttpConnection, HttpPeer
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.support.tasks import aligned_delay_s, run_until
 from coeld.errors import FetchFailed, PeerError, PeerGone, PeerSlow
 from coeld.ids import ModelHash, NodeId
-from coeld.swarm.perception.gossiping import Perception
 from coeld.wire.health import KEEP_S, STEP_S_MAX, Condition, HealthTable
 from coeld.wire.ipc.events import ShareRecall
 from coeld.wire.ipc.failure import Failure
@@ -53,13 +53,13 @@ class MemberCalls:
 
     def __init__(
         self,
-        perception: Perception,
+        node: NodeWatch,
         peer: Callable[[DeviceRecord], HttpPeer],
         doubt: Callable[[NodeId], None],
         health: HealthTable,
     ) -> None:
         """`doubt` has the network path to a member tested."""
-        self._perception, self._peer, self._doubt = perception, peer, doubt
+        self._node, self._peer, self._doubt = node, peer, doubt
         self._health = health
         self._tasks: asyncio.TaskGroup | None = None
         self._deliveries = 0
@@ -84,7 +84,7 @@ class MemberCalls:
 
     def record(self, node: str) -> DeviceRecord | None:
         """Return the record of another member, if it is present."""
-        return next((each for each in self._perception.present()[1:] if each.origin == node), None)
+        return next((each for each in self._node.view.devices.others if each.origin == node), None)
 
     async def loads(self, members: Iterable[Awaited], query: LoadQuery) -> dict[NodeId, MemberLoad]:
         """Ask all at once, and return the answers of those that do not fail."""

@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand
-from coeld.swarm.slot import Slot
 from coeld.swarm.snapshot import Swarm
 from coeld.swarm.update.switchover import failover, served
+from coeld.swarm.view import SlotView
 from coeld.wire.layout import Layout, decode_layout
 
 
@@ -19,7 +19,7 @@ class ServingView(NamedTuple):
     """Standbys replace these holders."""
 
 
-def own_view(slot: Slot) -> ServingView | None:
+def own_view(slot: SlotView) -> ServingView | None:
     """Return what this device's route table says, unless it has no layout that fits."""
     table = slot.placement.table if slot.placement else None
     if table is None or table.layout is None or table.missing_bytes or not (swarm := slot.swarm):
@@ -27,7 +27,7 @@ def own_view(slot: Slot) -> ServingView | None:
     return ServingView(swarm, table.layout, table.absent)
 
 
-def view_of_others(slot: Slot, versions: Iterable[ModelDemand]) -> ServingView | None:
+def view_of_others(slot: SlotView, versions: Iterable[ModelDemand]) -> ServingView | None:
     """Derive the same from the others' records, if they serve one of the `versions` completely."""
     for swarm in _swarms(slot, versions):
         for layout in sorted(_in_use(swarm), key=lambda each: each.bid_order, reverse=True):
@@ -37,7 +37,7 @@ def view_of_others(slot: Slot, versions: Iterable[ModelDemand]) -> ServingView |
     return None
 
 
-def others_have_room(slot: Slot, versions: Iterable[ModelDemand]) -> bool:
+def others_have_room(slot: SlotView, versions: Iterable[ModelDemand]) -> bool:
     """Return whether the devices that have the model open could serve it, if they do not yet."""
     return any(
         not swarm.demand.missing_bytes(swarm.room_bytes(node, True) for node in swarm.records)
@@ -45,8 +45,8 @@ def others_have_room(slot: Slot, versions: Iterable[ModelDemand]) -> bool:
     )
 
 
-def _swarms(slot: Slot, versions: Iterable[ModelDemand]) -> Iterator[Swarm]:
-    return (Swarm(demand, slot.offers(), slot.perception.name_of) for demand in versions)
+def _swarms(slot: SlotView, versions: Iterable[ModelDemand]) -> Iterator[Swarm]:
+    return (Swarm(demand, slot.offers, slot.devices.name_of) for demand in versions)
 
 
 def _in_use(swarm: Swarm) -> Iterator[Layout]:

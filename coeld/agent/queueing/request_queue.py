@@ -13,7 +13,7 @@ import itertools
 import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
 from coeld.agent.catalogue.models import Models
@@ -25,6 +25,7 @@ from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.forwarding.text_batches import TextBatches
 from coeld.agent.forwarding.window import RequestWindow
 from coeld.agent.queueing.request_progress import EmbeddingProgress, RequestProgress
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.support.tasks import wait_at_most
 from coeld.agent.weights.transfers import Transfers
 from coeld.errors import (
@@ -45,7 +46,6 @@ from coeld.swarm.events import (
     RequestQueued,
     UnloadRequested,
 )
-from coeld.swarm.node import Node
 from coeld.wire.demand import Installed
 from coeld.wire.fair_queue import Ticket
 from coeld.wire.health import DISK_STALL_S
@@ -54,8 +54,6 @@ from coeld.wire.status import RequestStatus
 
 QUIET_S: Final = 5.0
 """A stream begins after waiting this long. Later errors cannot set its HTTP status."""
-POLL_S: Final = 0.25
-"""This often, a waiting request checks the progress of its model."""
 
 # Each of these is added to engine.patience_s, and limits the time without progress.
 STALL_S: Final = DISK_STALL_S
@@ -73,7 +71,6 @@ STOPPING: Final = "this device is stopping, and its log says why. Ask another on
 class _Waiter:
     number: int
     name: str
-    decided: asyncio.Event = field(default_factory=asyncio.Event)
     outcome: Admission | None = None
     progress: object = None
     """This holds the state of the model at the last check; any change counts as progress."""
@@ -87,13 +84,13 @@ class _Waiter:
 
 
 class RequestQueue:
-    """Pass the node's decisions to `decided`."""
+    """Pass the node's decisions to `decided`, together with the view of their step."""
 
     def __init__(
         self,
         models: Models,
         engine: EngineClient,
-        node: Node,
+        node: NodeWatch,
         transfers: Transfers,
         forwarder: Forwarder,
         patience_s: float,
@@ -109,7 +106,7 @@ class RequestQueue:
         self._node = node
         self._transfers = transfers
         self._forwarder = forwarder
-        self._encoders = EncoderForwarder(forwarder, engine, node.perception)
+        self._encoders = EncoderForwarder(forwarder, engine, node)
         self._batches = TextBatches()
         self._patience_s = patience_s
         self._emit = emit
@@ -118,16 +115,6 @@ class RequestQueue:
         self._requests: list[RequestProgress] = []
         self._windows = defaultdict[str, RequestWindow](RequestWindow)
         self._numbers = itertools.count(1)
-        self._closed = False
-
-    async def run(self) -> None:
-        """Wait until cancelled, then refuse the waiting requests: the node decides no more."""
-        try:
-            await asyncio.Future()
-        finally:
-            self._closed = True
-            for waiter in self._waiters.values():
-                waiter.decided.set()
 
     async def generate(
         self, name: str, asks: tuple[GenerationRequest, ...], keep_alive_s: float | None = None
@@ -163,7 +150,7 @@ class RequestQueue:
         _check_texts(model, order, model.dimensions)
 
         async def run(batch: EncoderRequest) -> Embedded:
-            if self._closed:
+            if self._node.is_closed:
                 raise EngineGone(STOPPING)
             if model.dimensions:
                 return await self._encoders.embed(model, batch)
@@ -203,7 +190,6 @@ class RequestQueue:
         if isinstance(outcome, BeginRequest):
             self._engine.slots[outcome.slot].reserve(waiter.number)
         waiter.outcome = outcome
-        waiter.decided.set()
 
     async def keep(self, model: Installed, keep_alive_s: float | None, by_owner: bool) -> None:
         """Open a model for that long, or with 0 let it close. Raises CoeldError."""
@@ -247,7 +233,7 @@ class RequestQueue:
             if split := self._version_split():
                 raise NotCovered(f"{name} cannot answer. {split}", exc.missing_bytes) from exc
             client = self._models.client(name)
-            if client and (lost := self._node.slots[client.index].lost_weights()):
+            if client and (lost := self._node.view.slots[client.index].lost_weights()):
                 raise NotCovered(f"{lost}.", exc.missing_bytes) from exc
             if exc.missing_bytes and (absent := self._models.absent_members()):
                 raise NotCovered(
@@ -268,12 +254,12 @@ class RequestQueue:
         waited out, so that its failure can still set a stream's HTTP status. Raises CoeldError."""
         until_s = time.monotonic() + QUIET_S
         while waiter.outcome is None:
-            if self._closed:
+            if self._node.is_closed:
                 raise Starting(CHANGING_SWARM) if self._leaving() else EngineGone(STOPPING)
             switching = self._check_progress(waiter)
-            if time.monotonic() >= until_s and not switching:
+            if (left_s := until_s - time.monotonic()) <= 0 and not switching:
                 return None
-            await wait_at_most(waiter.decided, POLL_S)
+            await self._node.next_view(QUIET_S if switching else left_s)
         if isinstance(waiter.outcome, RefuseRequest):
             raise self._refusal(waiter.name, waiter.outcome.missing_bytes)
         return self._engine.slots[waiter.outcome.slot]
@@ -292,7 +278,7 @@ class RequestQueue:
         a version switch."""
         client = self._models.client(waiter.name)
         now_s = asyncio.get_running_loop().time()
-        if client is not None and self._node.residency.is_loading(waiter.name):
+        if client is not None and self._node.view.models.is_loading(waiter.name):
             self._check_loading(waiter, client, now_s)
         elif client is not None and client.refusal:
             if waiter.stalled_s("switching", now_s) > self._patience_s + DRAIN_S:
@@ -304,10 +290,10 @@ class RequestQueue:
 
     def _check_loading(self, waiter: _Waiter, client: ModelClient, now_s: float) -> None:
         """A model that has failed is unloaded; one that is only slow goes on loading."""
-        slot = self._node.slots[client.index]
+        slot = self._node.view.slots[client.index]
         sync = self._transfers.syncs[client.index]
-        served = [offer.model.serving for offer in slot.offers() if offer.model.hash]
-        reason = sync.open_error if client.model is None else slot.load_error(now_s)
+        served = [offer.model.serving for offer in slot.offers if offer.model.hash]
+        reason = sync.open_error if client.model is None else slot.load_error
         progress = served, sync.fetching, None if reason else self._engine.load_progress
         overdue_s = waiter.stalled_s(progress, now_s) - self._patience_s
         if (client.failed and not sync.fetching) or (reason and overdue_s > 0):

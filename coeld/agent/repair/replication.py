@@ -14,6 +14,7 @@ from typing import Final
 from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.repair.file_check import Damage
 from coeld.agent.support.http_client import HttpPeer
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.support.tasks import aligned_delay_s
 from coeld.agent.weights.adoption import adopt
 from coeld.agent.weights.copies import Copies, find_copies
@@ -29,7 +30,6 @@ from coeld.store.shape import BlobRef
 from coeld.store.store import Store, size_text
 from coeld.swarm.events import VersionReplaced, WeightsChecked
 from coeld.swarm.models.conflicts import loses_name
-from coeld.swarm.node import Node
 from coeld.wire.demand import Installed, Release
 
 POLL_S: Final = 1.0
@@ -42,7 +42,7 @@ class Replication:
     """Works while `run` runs."""
 
     def __init__(
-        self, library: Library, node: Node, transfers: Transfers, slots: Sequence[ModelClient]
+        self, library: Library, node: NodeWatch, transfers: Transfers, slots: Sequence[ModelClient]
     ) -> None:
         self._library, self._node, self._transfers, self._slots = library, node, transfers, slots
         self.damaged_manifests: set[str] = set()
@@ -62,12 +62,12 @@ class Replication:
 
     def can_fetch(self, name: str) -> bool:
         """Returns whether another device has the model, and the last attempt has not failed."""
-        served = self._node.residency.models.get(name)
+        served = self._node.view.models.served.get(name)
         return bool(served and self._transfers.holders(served)) and name not in self._retry_at_s
 
     async def copies(self, name: str) -> Copies:
         """Asks the other members what they have of a model. Raises ModelError, OSError."""
-        own, served = self._own(name), self._node.residency.models.get(name)
+        own, served = self._own(name), self._node.view.models.served.get(name)
         is_another = own and served and loses_name(own, served)
         if (wanted := own if is_another else served or own) is None:
             return Copies()
@@ -106,7 +106,7 @@ class Replication:
         while True:
             await self._note_missing({})
             self._forget_former_fallbacks()
-            for name, served in self._node.residency.models.items():
+            for name, served in self._node.view.models.served.items():
                 if not self._library.has_scanned or "" in self._library.errors:  # disk unmounted
                     break
                 if time.monotonic() < self._retry_at_s.get(name, 0):
@@ -125,16 +125,16 @@ class Replication:
         name, own = served.name, self._own(served.name)
         if name in self.damaged_manifests or (served.dimensions and await self._wants_copy(served)):
             await self._install(served)
-        elif own and name in self._missing and name not in self._node.residency.residents:
+        elif own and name in self._missing and name not in self._node.view.models.residents:
             await self._fetch(own, self._missing[name][1])
             log.info("the damaged files of %s were fetched again", name)
         elif self._is_fallback(name) and not (own and self._copied.get(name) == served.release):
             await self._copy_fallback(served)
 
     def _is_fallback(self, name: str) -> bool:
-        residency = self._node.residency
-        is_listed = any(name in targets[1:] for targets in residency.fallbacks.aliases.values())
-        return is_listed and name in residency.models and not residency.models[name].dimensions
+        models = self._node.view.models
+        is_listed = any(name in targets[1:] for targets in models.aliases.values())
+        return is_listed and name in models.served and not models.served[name].dimensions
 
     def _forget_former_fallbacks(self) -> None:
         for notes in self._copied, self._copying, self.unstored, self._transfers.claims:
@@ -154,7 +154,7 @@ class Replication:
         await self._make_room_for(name, sum(ref.bytes for ref in refs))
 
         def is_unwanted() -> bool:
-            is_open = name in self._node.residency.residents
+            is_open = name in self._node.view.models.residents
             return is_open or not (self._is_served(served) and self._is_fallback(name))
 
         if not is_unwanted():
@@ -212,7 +212,7 @@ class Replication:
         return manifest
 
     def _is_served(self, model: Installed) -> bool:
-        current = self._node.residency.models.get(model.name)
+        current = self._node.view.models.served.get(model.name)
         return current is not None and current.release == model.release
 
     async def _require_room(self, size_bytes: int) -> None:

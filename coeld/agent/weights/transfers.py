@@ -6,6 +6,7 @@ from collections.abc import Callable
 from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.support.http_client import HttpPeer
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.support.tasks import run_until
 from coeld.agent.weights.exchange import BlobServer
 from coeld.agent.weights.rate import rate_for
@@ -13,7 +14,6 @@ from coeld.agent.weights.sync import ModelSync
 from coeld.ids import NodeId
 from coeld.settings.config import Config
 from coeld.sizing.facts import ModelDemand
-from coeld.swarm.node import Node
 from coeld.wire.demand import Installed
 from coeld.wire.records import DeviceRecord, Release
 from coeld.wire.status import WeightsStatus
@@ -25,7 +25,7 @@ class Transfers:
     def __init__(
         self,
         engine: EngineClient,
-        node: Node,
+        node: NodeWatch,
         config: Config,
         peer: Callable[[DeviceRecord], HttpPeer],
     ) -> None:
@@ -54,7 +54,7 @@ class Transfers:
 
     def holders(self, model: Installed) -> list[HttpPeer]:
         """Return the other devices that have this version, in the same order everywhere."""
-        found = self._peers(model.name, sorted(self._node.holders(model.name)))
+        found = self._peers(model.name, sorted(self._node.view.holders(model.name)))
         return [peer for release, peer in found if release == model.release]
 
     async def room_bytes(self) -> int:
@@ -114,8 +114,8 @@ class Transfers:
         self, name: str, found: list[tuple[Release, NodeId]]
     ) -> list[tuple[Release, HttpPeer]]:
         """Leave out the versions of a model that the swarm has not accepted."""
-        records = {record.origin: record for record in self._node.perception.present()}
-        served = self._node.residency.models.get(name)
+        records = {record.origin: record for record in self._node.view.devices.present}
+        served = self._node.view.models.served.get(name)
         return [
             (release, self._peer(records[node]))
             for release, node in found
@@ -123,7 +123,7 @@ class Transfers:
         ]
 
     def _head_sources(self, model: ModelDemand) -> list[HttpPeer]:
-        others = [record for record in self._node.perception.present()[1:] if record.blob_port]
+        others = [record for record in self._node.view.devices.others if record.blob_port]
         return [
             self._peer(record)
             for record in others
@@ -136,9 +136,9 @@ class Transfers:
             client.name,
             self.incoming,
             self._device.disk_mb * 1_000_000,
-            lambda name: self._peers(name, self._node.holders(name)),
-            lambda name: self._peers(name, self._node.releases(name)),
-            lambda: self._node.slots[client.index].wanted_on_disk(),
+            lambda name: self._peers(name, self._node.view.holders(name)),
+            lambda name: self._peers(name, self._node.view.releases(name)),
+            lambda: self._node.view.slots[client.index].wanted_on_disk(),
             client.load,
             client.emit,
             self._head_sources,

@@ -27,7 +27,7 @@ import dataclasses
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -92,6 +92,19 @@ class Round:
             del self.bids[min(self.bids.values(), key=lambda each: each.bid_order).bidder]
 
 
+class AuctionView(NamedTuple):
+    """`Round` and `Auction` explain the fields."""
+
+    opened_at: float
+    bids: tuple[Layout, ...]
+    offers: tuple[Offer, ...]
+    best: Layout | None
+    winner: Layout | None
+    missing_bytes: int
+    pending: bool
+    ignored: int
+
+
 class Auction:
     """Runs one device's part of the auction for one open model. Only `step` changes it."""
 
@@ -137,6 +150,12 @@ class Auction:
                 self._wake_at(self._round_closes_at)
             else:
                 self.winner = self.best
+
+    def view(self) -> AuctionView:
+        last = self.round or Round(NEVER)
+        bids, offers = (*last.bids.values(),), (*last.offers.values(),)
+        outcome = self.best, self.winner, self.missing_bytes, self.pending
+        return AuctionView(last.opened_at, bids, offers, *outcome, self.ignored)
 
     @property
     def outcome(self) -> Layout | None:

@@ -15,7 +15,7 @@ A device stops wanting a model, even its default, when the owner unloads it at a
 the idle time. The next request opens it again.
 """
 
-from collections.abc import Collection, Container, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -36,6 +36,7 @@ from coeld.swarm.events import (
 )
 from coeld.swarm.models.conflicts import served_models
 from coeld.swarm.models.fallbacks import Fallbacks
+from coeld.swarm.models.models_view import ModelsView, ResidentView, UseView
 from coeld.swarm.models.retention import Retention
 from coeld.swarm.models.selection import Models, fit_together, missing_bytes, select, want_order
 from coeld.swarm.models.unloading import UnloadOrders
@@ -208,18 +209,30 @@ class Residency:
         self._summarize(theirs, now)
         return effects
 
-    def target(self, alias: str, without: Container[str] = ()) -> str:
-        """Return the model that answers for an alias with fallbacks now, or "" if none is left.
-        Until the best one has loaded, that is a usable one which is loaded and stays open."""
-        ranked = [name for name in self.fallbacks.ranked(alias) if name not in without]
-        if ranked and ranked[0] in self._selected:
-            loaded = (n for n in ranked if n in self.residents and self.residents[n].loaded)
-            return next(filter(self.fallbacks.is_usable, loaded), ranked[0])
-        return next(iter(ranked), "")
-
-    def is_loading(self, name: str) -> bool:
-        """Whether its requests wait for nothing but its own loading."""
-        return name in self._selected and name in self.residents and not self.residents[name].loaded
+    def view(self) -> ModelsView:
+        fallbacks, aliases = self.fallbacks, self.fallbacks.aliases
+        return ModelsView(
+            store=self.store,
+            served=self.models,
+            pending_deletions=self.table.pending_deletions,
+            selected=tuple(self._selected),
+            residents={
+                name: ResidentView(each.model, each.load_s, each.loaded, self.is_cramped(name))
+                for name, each in self.residents.items()
+            },
+            uses={
+                name: UseView(len(use.running), len(use.waiting), use.keep_alive_s, use.warm_until)
+                for name, use in self.uses.items()
+            },
+            unloaded=self.unloaded,
+            idle_s=self._idle_s,
+            idle_at=self._idle_at(),
+            aliases=aliases,
+            ranked={alias: tuple(fallbacks.ranked(alias)) for alias in aliases},
+            default_alias=fallbacks.default_alias,
+            why_unusable={n: fallbacks.why_unusable(n) for each in aliases.values() for n in each},
+            lost=frozenset(fallbacks.lost),
+        )
 
     def is_cramped(self, name: str) -> bool:
         """Whether it lacks only memory that other models give up as soon as a request waits."""
@@ -228,10 +241,6 @@ class Residency:
     def is_idle(self, name: str | None) -> bool:
         use = self.uses.get(name or "", Use())
         return self.store is not None and not (use.waiting or use.running)
-
-    def idle_in_s(self, name: str, now: float) -> float:
-        """Return the rest of a model's idle time, which begins when its requests end."""
-        return self._idle_at().get(name, now + self._idle_s) - now
 
     def shares(self, records: Sequence[DeviceRecord]) -> dict[int, int]:
         """Divide this device's budget by slot. The result is empty if one model has it all."""

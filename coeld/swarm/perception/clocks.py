@@ -25,6 +25,8 @@ class Clocks:
         """Adding this to `now` gives this device's Unix time."""
         self._heard: dict[NodeId, tuple[int, float]] = {}
         """Holds each neighbour's Unix time, and when it was heard."""
+        self.others_s: tuple[int, ...] = ()
+        """Holds the same Unix times, for the node's view."""
         self.ahead_s = 0
         """This device's clock is this far ahead of the others, or 0 if most agree with it."""
 
@@ -34,12 +36,9 @@ class Clocks:
             return 0
         return min(max(1, round(now + self._offset_s)), UNIX_TIME_END - 1)
 
-    def others_s(self) -> list[int]:
-        """Return the Unix time in each neighbour's last heartbeat."""
-        return [unix_s for unix_s, _ in self._heard.values()]
-
     def hear(self, node: NodeId, unix_s: int, now: float) -> None:
         self._heard[node] = unix_s, now
+        self.others_s = tuple(theirs for theirs, _ in self._heard.values())
 
     def read(self, unix_s: float, now: float) -> None:
         """Take a reading of this device's clock. Noise and drift leave `ahead_s` as it is."""
@@ -48,6 +47,7 @@ class Clocks:
         self._offset_s = unix_s - now
         heard = self._heard.items()
         self._heard = {node: last for node, last in heard if now - last[1] <= self._kept_s}
+        self.others_s = tuple(theirs for theirs, _ in self._heard.values())
         leads_s = [self.unix_s(at) - theirs for theirs, at in self._heard.values()]
         tolerance_s = TOLERANCE_S / 2 if self.ahead_s else TOLERANCE_S
         far_s = [lead_s for lead_s in leads_s if abs(lead_s) > tolerance_s]

@@ -14,12 +14,14 @@ what, at which address) and `demand` (who has and wants which model).
 
 from collections.abc import Iterable
 from random import Random
+from types import MappingProxyType
 
 from coeld.diagnosis.problems import listed
 from coeld.ids import NodeId
 from coeld.sizing.facts import NodeConfig
 from coeld.swarm.events import Effect, Publish, Report, Send
 from coeld.swarm.perception.clocks import Clocks
+from coeld.swarm.perception.devices_view import DevicesView, MemberView
 from coeld.swarm.perception.flooding import FloodLimit
 from coeld.swarm.perception.gossip import first_record, newer, parcels
 from coeld.swarm.perception.members import FailureDetector, Member
@@ -75,6 +77,10 @@ class Perception:
         """It holds the records of the other present devices."""
         self._present: tuple[DeviceRecord, ...] = ()
         """It caches `present`, and is empty after a change."""
+        self._members: dict[NodeId, MemberView] = {}
+        self._devices = DevicesView((), {}, {}, (0, 0))
+        self._has_member_news = False
+        """`_members` has changed since `_devices` was built."""
         self._outbox: list[Effect] = []
         self._joined: list[Member] = []
         """These devices have joined since the last `flush`, which logs them."""
@@ -90,14 +96,22 @@ class Perception:
             self._present = (self.me, *self._others.values())
         return self._present
 
+    def devices(self) -> DevicesView:
+        """Return the same object until anything in it changes."""
+        old, present, known = self._devices, self.present(), self.membership.members
+        counters = {**self.counters, "table_full": self.membership.ignored_full}
+        if len(self._members) != len(known):  # some were forgotten
+            self._members = {node: self._members[node] for node in known}
+        elif present is old.present and counters == old.counters:
+            return old
+        is_same = not self._has_member_news and len(old.members) == len(known)
+        members = old.members if is_same else MappingProxyType(self._members.copy())
+        self._devices = DevicesView(present, members, counters, (self.market, self.supply))
+        self._has_member_news = False
+        return self._devices
+
     def name_of(self, node: NodeId) -> str:
-        """Return a device's name, even if it is gone, with its id if the name is ambiguous."""
-        names = {
-            n: member.record.name for n, member in self.membership.members.items() if member.record
-        }
-        names[self.me.origin] = self.me.name
-        name = names.get(node, "")
-        return name if name and [*names.values()].count(name) == 1 else f"{name} {node}".lstrip()
+        return self.devices().name_of(node)
 
     def suspects(self) -> set[NodeId]:
         return self.membership.suspects()
@@ -418,7 +432,9 @@ class Perception:
             if member.node in self._unnamed:
                 self._unnamed.remove(member.node)
                 self._joined.append(member)
-        self._present = ()
+        state = member.incarnation, member.status, member.suspicions, member.record, member.seq
+        self._members[member.node] = MemberView(member.node, *state)
+        self._present, self._has_member_news = (), True
         self._view.note(member.node, member.incarnation, member.seq, member.status)
 
     def _compare(self, before: DeviceRecord | None, after: DeviceRecord) -> None:

@@ -8,7 +8,7 @@ outside the swarm that answers to the name. Nobody takes the name from a rival.
 from collections.abc import Collection
 from typing import Final
 
-from coeld.swarm.perception.members import Member
+from coeld.swarm.perception.devices_view import MemberView
 from coeld.wire.records import ALIVE, DeviceRecord
 
 NEW_RIVAL_S: Final = 30.0
@@ -26,7 +26,9 @@ class NameElection:
         self._first_heard_at = self._heard_at = now
         self.holder: DeviceRecord | None = None
 
-    def heard(self, address: str, me: DeviceRecord, others: Collection[Member], now: float) -> None:
+    def heard(
+        self, address: str, me: DeviceRecord, others: Collection[MemberView], now: float
+    ) -> None:
         """Take note that the name was announced with this address."""
         if address not in _addresses(me, others):
             if not self.rival:
@@ -34,7 +36,7 @@ class NameElection:
             self.rival, self._heard_at = address, now
             self.is_established |= now - self._first_heard_at >= NEW_RIVAL_S
 
-    def decide(self, me: DeviceRecord, others: Collection[Member], now: float) -> bool:
+    def decide(self, me: DeviceRecord, others: Collection[MemberView], now: float) -> bool:
         """Return whether this device is to hold the name now."""
         alive = [me, *(one.record for one in others if one.record and one.status is ALIVE)]
         claims = {one.origin: one.name_claim for one in alive if one.name_claim.name == self._name}
@@ -50,7 +52,7 @@ class NameElection:
         return bool(ranks) and max(ranks)[2] == me.origin
 
 
-def _addresses(me: DeviceRecord, others: Collection[Member]) -> set[str]:
+def _addresses(me: DeviceRecord, others: Collection[MemberView]) -> set[str]:
     records = [me, *(one.record for one in others if one.record)]
     claimed = {record.name_claim.address for record in records}
     return claimed | {host for record in records for host, _port in record.addresses}

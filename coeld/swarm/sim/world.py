@@ -183,7 +183,7 @@ class World:
             if wait_s > 0:
                 self.after(wait_s, self._feed_life, device, device.life, event)
                 return
-        for effect in node.step(event, device.clock(self.now)):
+        for effect in node.step(event, device.clock(self.now)).effects:
             self._perform(device, effect)
         for observer in self.observers:
             observer(device, event)

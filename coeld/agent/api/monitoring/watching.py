@@ -12,9 +12,9 @@ from starlette.types import Receive, Scope, Send
 from coeld.agent.api.streaming import STREAMED
 from coeld.agent.bus.feed import GossipFeed
 from coeld.agent.catalogue.models import Models
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.errors import NoModel
 from coeld.swarm.auction_status import describe_auction
-from coeld.swarm.node import Node
 
 
 class _GossipResponse(StreamingResponse):
@@ -29,7 +29,7 @@ class _GossipResponse(StreamingResponse):
             await super().__call__(scope, receive, send)
 
 
-def routes(node: Node, models: Models, feed: GossipFeed) -> list[Route]:
+def routes(node: NodeWatch, models: Models, feed: GossipFeed) -> list[Route]:
     async def gossip(_: Request) -> Response:
         return _GossipResponse(feed)
 
@@ -37,7 +37,7 @@ def routes(node: Node, models: Models, feed: GossipFeed) -> list[Route]:
         wanted = request.query_params.get("model")
         name = (await models.describe(wanted)).name if wanted else ""
         client = models.client(name) if name else models.shown
-        slot = node.slots[client.index] if client else None
+        slot = node.view.slots[client.index] if client else None
         if slot is None or slot.placement is None or (swarm := slot.swarm) is None:
             closed = f"{name} is not open" if name else "no model is open"
             raise NoModel(

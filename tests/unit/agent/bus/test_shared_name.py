@@ -4,13 +4,11 @@ import asyncio
 from pathlib import Path
 from random import Random
 
-from msgspec import structs
-
 from coeld.agent.bus import shared_name
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.support.tasks import run_until
 from coeld.settings.api import ApiSettings
-from coeld.swarm.node import NodeConfig
-from coeld.swarm.perception.gossiping import Perception
+from coeld.swarm.node import Node, NodeConfig
 from coeld.wire.status_network import NetworkStatus
 from lab.waiting import until_async
 
@@ -31,12 +29,13 @@ class Responder:
 
 def test_a_locked_out_device_gives_up_the_name(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(shared_name, "DECIDE_S", 0.01)
-    perception, responder = Perception("1" * 16, 1, NodeConfig(), Random(0)), Responder()
+    node, responder = Node("1" * 16, 1, NodeConfig(), Random(0)), Responder()
+    watch = NodeWatch(node.view)
 
     def deliver(event) -> None:
-        perception.me = structs.replace(perception.me, name_claim=event.claim)
+        watch.show(node.step(event, 0.0).view)
 
-    name = shared_name.SharedName(ApiSettings(tcp_port=8000), tmp_path, perception, deliver)
+    name = shared_name.SharedName(ApiSettings(tcp_port=8000), tmp_path, watch, deliver)
 
     async def scenario() -> None:
         name.observe("ready", NetworkStatus(), is_split=False)

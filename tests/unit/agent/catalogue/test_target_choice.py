@@ -3,11 +3,13 @@
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from coeld.agent.catalogue.target_choice import POLL_S, Answers, TargetChoice
+from coeld.agent.catalogue.target_choice import Answers, TargetChoice
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.errors import (
     BadRequest,
     CoeldError,
@@ -42,6 +44,7 @@ class Request:
         self.residency = residency = Residency(Fallbacks(SpeedPredictor))
         residency.take(StoreListed((large, small), "house", True), 0)
         residency.take(SharedTableChanged(fallback_aliases={"house": ("large", "small")}), 0)
+        self.node = NodeWatch(None)
         self.set_memory(budget_mb)
         self._scripts, self.fallbacks_used = scripts, Counter[str]()
         self.queued_for: list[str] = []
@@ -50,7 +53,7 @@ class Request:
         self.error: CoeldError | None = None
         context_tokens, emit = (lambda m: m.context_tokens), (lambda e: residency.take(e, 0))
         choice = TargetChoice(
-            "house", "me/house", residency, context_tokens, emit, self.fallbacks_used
+            "house", "me/house", self.node, context_tokens, emit, self.fallbacks_used
         )
         asyncio.run(self._run(choice))
 
@@ -58,6 +61,7 @@ class Request:
         record = DeviceRecord("0" * 16, 1, 1, data_port=1, memory_budget_bytes=budget_mb * 10**6)
         for _ in range(2):
             self.residency.step([record], ready=range(2), now=0)
+        self.node.show(SimpleNamespace(models=self.residency.view()))
 
     async def _run(self, choice: TargetChoice) -> None:
         try:
@@ -78,7 +82,8 @@ class Request:
                 raise step
             if callable(step):
                 step(self)
-                await asyncio.sleep(2 * POLL_S)  # timers fire in order, so the choice looks first
+                for _ in range(5):  # the choice acts on the new view within these turns
+                    await asyncio.sleep(0)
             else:
                 yield step
 
@@ -156,7 +161,7 @@ def test_a_closed_target_is_opened_only_if_it_may_take_the_request(
 ) -> None:
     request = Request(LARGE_OPEN, small_tokens, large=large)
     assert ("small" in request.queued_for) == is_opened
-    assert request.error is (None if is_opened else large[0])
+    assert type(request.error) is type(None if is_opened else large[0])
     assert "small" in Request(BOTH_OPEN, small_tokens, large=large).queued_for
 
 

@@ -1,7 +1,7 @@
 """Requests wait for a version switch at the node's gate: a real node and queue, a fake engine."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from random import Random
 from types import SimpleNamespace
@@ -15,6 +15,7 @@ from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.queueing import request_queue
 from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.agent.shared_state.replica import Replica
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.errors import NotCovered, Updating
 from coeld.settings.config import Config
 from coeld.sizing.facts import Resources
@@ -34,17 +35,17 @@ class Device:
     def __init__(self, store: Store, drain_ms: int) -> None:
         self.new = store.manifest("tiny").demand()
         self.inbox: asyncio.Queue[events.Event] = asyncio.Queue()
-        self.stepped = asyncio.Event()
         emit = self.inbox.put_nowait
         config = NodeConfig(name="me", host="me.local", mqtt_port=1883, drain_ms=drain_ms)
         self.node = Node(OPTIONS.node, 1, config, Random(1))
+        self.watch = NodeWatch(self.node.view)
         self.engine = EngineClient(replace(OPTIONS, store_dir=str(store.root)), emit, FAKE)
         self.client = self.engine.slots[0]
         transfers = SimpleNamespace(syncs=[SimpleNamespace(fetching=False, open_error="")])
-        parts = self.engine, self.node, transfers
+        parts = self.engine, self.watch, transfers
         self.models = Models(*parts, Config(), Replica(store.root), emit)
         forwarder = Forwarder(
-            self.node, Config().engine, self.engine.health, lambda _: None, lambda _: None
+            self.watch, Config().engine, self.engine.health, lambda _: None, lambda _: None
         )
         self.queue = RequestQueue(self.models, *parts, forwarder, 60, emit, lambda: False)
         emit(events.ResourcesSampled(Resources(10**9, 20_000, 5, 4000)))
@@ -57,9 +58,10 @@ class Device:
                     event = await self.inbox.get()
             except TimeoutError:
                 event = events.Tick()
-            for effect in self.node.step(event, loop.time()):
+            view, effects = self.node.step(event, loop.time())
+            self.watch.show(view)
+            for effect in effects:
                 self.perform(effect)
-            self.stepped.set()
 
     def perform(self, effect: events.Effect) -> None:
         match effect:
@@ -74,18 +76,13 @@ class Device:
             case _ if isinstance(effect, events.SlotEffect):
                 self.client.perform(effect)
 
-    async def until(self, wanted: Callable[[], object]) -> None:
-        while not wanted():
-            self.stepped.clear()
-            await self.stepped.wait()
-
     async def begin_switch(self) -> None:
         self.inbox.put_nowait(events.ReleaseFound(self.new, RolloutProgress.READY))
-        await self.until(lambda: self.client.refusal)
+        await self.watch.until(lambda: self.client.refusal)
 
     async def waiting_request(self) -> "asyncio.Task[list[int]]":
         task = asyncio.create_task(self.versions(HELLO))
-        await self.until(lambda: self.node.residency.uses["tiny"].waiting)
+        await self.watch.until(lambda: self.node.residency.uses["tiny"].waiting)
         return task
 
     async def versions(self, *asks: GenerationRequest) -> list[int]:

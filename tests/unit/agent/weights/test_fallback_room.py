@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from msgspec.structs import replace
 
 from coeld.agent.engine_link.engine_client import EngineClient
+from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.weights.transfers import Transfers
 from coeld.settings.config import Config
 from coeld.store.store import Store
@@ -18,7 +19,7 @@ def on_a_full_disk(store: Store, model) -> Transfers:
     """This device serves the model's first layer, and other devices serve all layers."""
     lots = model.demand().lots()
     wanted = Wanted({lot for lot in lots if not lot.layer}, (), dict.fromkeys(lots, 1))
-    node = SimpleNamespace(slots=[SimpleNamespace(wanted_on_disk=lambda: wanted)])
+    node = NodeWatch(SimpleNamespace(slots=[SimpleNamespace(wanted_on_disk=lambda: wanted)]))
     engine = EngineClient(replace(OPTIONS, store_dir=str(store.root)), lambda _event: None)
     transfers = Transfers(engine, node, Config(), lambda _record: None)
     for sync in transfers.syncs:
