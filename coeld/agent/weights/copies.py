@@ -65,7 +65,9 @@ async def find_copies(
     manifest is damaged. A holder that does not answer counts as having nothing. Raises ModelError,
     OSError."""
     here = await asyncio.to_thread(_own_inventory, store, own)
-    replies = await asyncio.gather(*(_ask(holder, wanted) for holder in holders))
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(_ask(holder, wanted), name="inventory") for holder in holders]
+    replies = (task.result() for task in tasks)
     others = [each for each in replies if each and each.store != here.store]
     files = {sha256 for each in others for sha256 in each.files}
     if not others or (own and own.release == wanted.release):  # else only the update matters
