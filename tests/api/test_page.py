@@ -70,8 +70,8 @@ def test_prometheus_finds_its_figures(url: str) -> None:
     with urllib.request.urlopen(url + "metrics") as answer:
         assert answer.headers["Content-Type"].startswith("text/plain; version=0.0.4")
         lines = answer.read().decode().splitlines()
-    assert 'coeld_device_alive{device="one"} 1' in lines
-    assert "coeld_experts_served 24" in lines
+    assert 'coeld_device_alive{device="one"} 1.0' in lines
+    assert "coeld_experts_served 24.0" in lines
 
 
 def test_a_talk_with_markup_that_stays_text_and_a_history_that_outlives_the_page(

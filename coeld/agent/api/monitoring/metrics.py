@@ -3,11 +3,11 @@
 Every device reports on all, so it suffices to scrape one; `device` says whom a figure is about.
 """
 
-import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from prometheus_client import generate_latest
+from prometheus_client import Metric, generate_latest
+from prometheus_client.registry import Collector
 
 from coeld.agent.queueing.request_progress import LATENCIES
 from coeld.diagnosis.devices import celsius, describe_devices, held_bytes, monitoring_label
@@ -19,32 +19,31 @@ Samples = Sequence[tuple[dict[str, str], float | None]] | float | None
 """Samples are values with their labels, or one without. An unknown value is None, and left out."""
 
 
-def exposition(status: DaemonStatus) -> str:
+class _Figures(Collector):
     """Names end in their unit, and in `_total` if they only grow."""
-    lines = []
-    families = *_local_and_swarm(status), *_offload(status), *_devices(status), *_links(status)
-    for name, about, samples in families:
-        labelled = samples if isinstance(samples, Sequence) else [({}, samples)]
-        known = [(labels, value) for labels, value in labelled if value is not None]
-        if known:
-            kind = "counter" if name.endswith("_total") else "gauge"
-            lines += [f"# HELP coeld_{name} {about}", f"# TYPE coeld_{name} {kind}"]
-            lines += [f"coeld_{name}{_braced(labels)} {value:.12g}" for labels, value in known]
-    return "\n".join(lines) + "\n"
+
+    def __init__(self, status: DaemonStatus) -> None:
+        self._status = status
+
+    def collect(self) -> Iterator[Metric]:
+        for part in _local_and_swarm, _offload, _devices, _links:
+            for name, about, samples in part(self._status):
+                kind = "counter" if name.endswith("_total") else "gauge"
+                metric = Metric(f"coeld_{name}".removesuffix("_total"), about, kind)
+                for labels, value in samples if isinstance(samples, Sequence) else [({}, samples)]:
+                    if value is not None:
+                        metric.add_sample(f"coeld_{name}", labels, value)
+                if metric.samples:
+                    yield metric
+
+
+def exposition(status: DaemonStatus) -> str:
+    return generate_latest(_Figures(status)).decode()
 
 
 def histograms() -> str:
     """Render the latencies of the requests to this device."""
     return generate_latest(LATENCIES).decode()
-
-
-def _braced(labels: dict[str, str]) -> str:
-    texts = [f'{name}="{_escaped(value)}"' for name, value in labels.items()]
-    return "{" + ",".join(texts) + "}" if texts else ""
-
-
-def _escaped(text: str) -> str:
-    return re.sub(r'[\\"]', r"\\\g<0>", text).replace("\n", r"\n")
 
 
 def _local_and_swarm(status: DaemonStatus) -> Iterator[tuple[str, str, Samples]]:
