@@ -133,7 +133,10 @@ def with_variable(path: Path, name: str, value: str) -> bytes:
 
 def _file_text(path: Path) -> str:
     try:
-        return re.sub(r"\r\n?", "\n", decoded(path.read_bytes(), "surrogateescape"))
+        text = decoded(path.read_bytes(), "surrogateescape")
+        if text.startswith("\0"):  # a power cut can zero a file, which would then set nothing
+            raise ValueError("it begins with NUL bytes; write it again")
+        return re.sub(r"\r\n?", "\n", text)
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return ""
     except (OSError, ValueError) as exc:

@@ -1,6 +1,7 @@
 """Reads text files that people wrote in any editor, or refuses them with a helpful error."""
 
 import codecs
+import json
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -8,19 +9,6 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from coeld.errors import ConfigError
-from coeld.settings.file_kinds import HEAD_BYTES, FileKind, kind_of
-
-MARKS: Final = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-NOT_TEXT: Final = {
-    FileKind.PDF: "extract its text, for example with `pdftotext FILE -`",
-    FileKind.IMAGE: "a model sees one with `coeld ask --image FILE`",
-    FileKind.ARCHIVE: "unpack it, or export it as plain text",
-}
 
 UNITS: Final = {
     "": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "tb": 10**12,
@@ -36,31 +24,12 @@ def size_bytes(text: str) -> int:
     return int(float(found[1]) * UNITS[found[2]])
 
 
-def encoding_of(data: bytes) -> str:
-    """Returns the codec for a text that begins so; it drops a byte-order mark. Without a mark,
-    UTF-16 is recognized if the text is mostly Latin. Raises ValueError as `decoded` does."""
-    if (kind := kind_of(data)) in NOT_TEXT:
-        raise ValueError(f"it is {kind}, not text; {NOT_TEXT[kind]}")
-    if mark := next(filter(data.startswith, MARKS), None):
-        return MARKS[mark]
-    head = data[:HEAD_BYTES]
-    even, odd = head[::2].count(0), head[1::2].count(0)
-    if abs(odd - even) > len(head) / 3:
-        return "utf-16-le" if odd > even else "utf-16-be"
-    controls = sum(byte < 0x20 for byte in head)
-    if 0 in head and controls > len(head) / 4:  # a log may have a stray NUL
-        raise ValueError(
-            "it has NUL bytes, so it is binary, or UTF-16 without a byte-order mark; "
-            "save it as UTF-8 text"
-        )
-    return "utf-8-sig"
-
-
 def decoded(data: bytes, errors: str = "strict", whole: bool = True) -> str:
-    """Decodes UTF-8, UTF-16 or UTF-32. Unless `whole`, the last character may be cut. Raises a
-    ValueError whose text continues "cannot be read: "."""
+    """Decodes UTF-8, UTF-16 or UTF-32. Without a byte-order mark, the last two must begin with a
+    Latin character. Unless `whole`, the last character may be cut. Raises a ValueError whose text
+    continues "cannot be read: "."""
     try:
-        return codecs.getincrementaldecoder(encoding_of(data))(errors).decode(data, final=whole)
+        return codecs.getincrementaldecoder(json.detect_encoding(data))(errors).decode(data, whole)
     except UnicodeDecodeError as exc:
         line = exc.object.count(b"\n", 0, exc.start) + 1
         raise ValueError(f"line {line} is not UTF-8; save it as UTF-8") from exc

@@ -103,11 +103,7 @@ def read_file(path: str) -> Token:
 
 def read_from(file: BinaryIO, source: str) -> Token:
     """Reads a token in any Unicode encoding. Raises BadRequest and OSError."""
-    try:
-        text = decoded(file.read(4 * CHARS_MAX), errors="replace")
-    except ValueError:  # it is not text, which `parse` reports
-        text = ""
-    return parse(text, source)
+    return parse(decoded(file.read(4 * CHARS_MAX), errors="replace"), source)
 
 
 def looks_like_token(text: str) -> bool:

@@ -16,7 +16,6 @@ from types import ModuleType
 from typing import Final
 
 from coeld.errors import BadRequest
-from coeld.settings.text_files import encoding_of
 from coeld.ui.question import INPUT_BYTES_MAX
 
 HISTORY_MAX: Final = 1000
@@ -32,7 +31,8 @@ class LineReader:
         self.by_hand = sys.stdin.isatty()
         self._history = usual_history()
         self._readline = self._prepare() if self.by_hand else None
-        self._knows_encoding = False
+        if not self.by_hand and isinstance(sys.stdin, io.TextIOWrapper):
+            sys.stdin.reconfigure(encoding="utf-8-sig", errors=sys.stdin.errors, newline=None)
 
     def read(self) -> str:
         """Returns the next message. Raises EOFError at the end, KeyboardInterrupt at Ctrl-C."""
@@ -49,9 +49,6 @@ class LineReader:
     def _read_piped(self) -> str:
         """Raises EOFError and BadRequest."""
         print("> ", end="", flush=True)  # a program may wait for the prompt before it writes
-        if not self._knows_encoding:
-            _detect_encoding()
-            self._knows_encoding = True
         if not (line := sys.stdin.readline(INPUT_BYTES_MAX + 1)):
             raise EOFError
         if len(line) > INPUT_BYTES_MAX:
@@ -106,17 +103,6 @@ def _remember(readline: ModuleType, text: str) -> None:
     """Skips a message that has a NUL, or that the locale's encoding cannot hold."""
     with contextlib.suppress(ValueError):
         readline.add_history(text)
-
-
-def _detect_encoding() -> None:
-    """Makes piped input readable in any Unicode encoding and line ending. Raises BadRequest."""
-    stdin = sys.stdin
-    if isinstance(stdin, io.TextIOWrapper) and isinstance(stdin.buffer, io.BufferedReader):
-        try:
-            encoding = encoding_of(stdin.buffer.peek())
-        except ValueError as exc:
-            raise BadRequest(f"standard input cannot be read: {exc}.") from exc
-        stdin.reconfigure(encoding=encoding, errors=stdin.errors, newline=None)
 
 
 def usual_history() -> Path:

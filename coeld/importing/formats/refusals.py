@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coeld.errors import UnsupportedModel
-from coeld.settings.file_kinds import HEAD_BYTES, FileKind, kind_of
+from coeld.importing.formats.file_kinds import HEAD_BYTES, FileKind, kind_of
 
 ADAPTER_CONFIG: Final = "adapter_config.json"
 MERGE: Final = "Merge it into its base model (PEFT's merge_and_unload), and add the saved result."

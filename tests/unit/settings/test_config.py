@@ -141,7 +141,7 @@ def test_agent_toml_in_the_working_directory_is_found(
     assert load(None).engine.threads == 3
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
 def test_a_file_of_any_editor_is_read(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "a.toml").write_text('[device]\nname = "Küche"', encoding)
     assert load(tmp_path / "a.toml").device.name == "Küche"

@@ -83,7 +83,7 @@ def test_values_are_read_by_the_type_of_their_key(key: str, text: str, value: ob
         ("COELD_MODEL_INSTALL", "[" * 900 + "]" * 900, "list"),
         ("COELD_MODEL_INSTALL", f"[{'9' * 99}]", "list"),
         ("COELD_DEVICE_NAME", "K\udcfcche", "not UTF-8"),
-        ("COELD_DEVICE_NAME_FILE", "/dev/zero", "NUL bytes"),
+        ("COELD_DEVICE_NAME_FILE", "/dev/zero", "longer than"),
         ("COELD_SWARM_BROKERS_FILE", "missing", "missing cannot be read"),
         ("COELD_SWARM_BROKERS_FILE", "mqtt://me:secret@pi", "cannot be read"),
         ("COELD_SWARM_BROKERS", "http://me:secret@pi", "must look like"),

@@ -57,7 +57,7 @@ def test_a_large_or_endless_file_is_refused(tmp_path: Path) -> None:
     (large := tmp_path / "large.toml").write_text("#" * (8 << 20))
     with pytest.raises(ConfigError, match="is larger than"):
         load(large)
-    with pytest.raises(ConfigError, match="NUL bytes"):
+    with pytest.raises(ConfigError, match="is larger than"):
         load(Path("/dev/zero"))
 
 

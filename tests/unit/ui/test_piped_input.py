@@ -1,4 +1,4 @@
-"""Piped text reaches the model the same, however it was saved. Other files are named."""
+"""Piped text reaches the model the same, however it was saved."""
 
 import io
 import os
@@ -38,26 +38,24 @@ def test_encodings_and_line_endings_give_the_same_text(pipe, encoding, end):
     for raw, expected in (False, TEXT), (True, saved):
         pipe(saved.encode(encoding))
         assert read_question([], raw) == expected
-    pipe(saved.encode(encoding))
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_a_chat_reads_utf8_with_any_line_ending(pipe, encoding, end):
+    pipe(TEXT.replace("\n", end).encode(encoding))
     reader = LineReader()
     assert [reader.read(), reader.read()] == TEXT.splitlines()
 
 
 @pytest.mark.parametrize(
-    ("data", "advice"),
-    [
-        (b"%PDF-1.4\n1 0 obj", "a PDF.*pdftotext"),
-        (b"\xff\xd8\xff\xe0\x00\x10JFIF", "an image.*--image"),
-        (b"PK\x03\x04\x14\x00", "office document"),
-        ("Привет, мир".encode("utf-16-le"), "UTF-16 without"),
-        (TEXT.encode("utf-32-le"), "NUL"),
-    ],
+    "data",
+    [b"%PDF-1.4\n%\xe2\xe3\xcf\xd3\n", b"\xff\xd8\xff\xe0\x00\x10JFIF", TEXT.encode("cp1252")],
 )
-def test_what_cannot_be_read_is_refused_with_advice(pipe, data, advice):
-    for read in lambda: read_question(["Summarize"]), lambda: LineReader().read():
-        pipe(data)
-        with pytest.raises(BadRequest, match=advice):
-            read()
+def test_what_is_not_unicode_is_refused(pipe, data):
+    pipe(data)
+    with pytest.raises(BadRequest, match=r"standard input cannot be read: line \d is not UTF-8"):
+        read_question(["Summarize"])
 
 
 def test_empty_input_gets_a_warning(pipe, capsys):
