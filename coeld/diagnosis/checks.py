@@ -13,6 +13,7 @@ from coeld.diagnosis.device_faults import device_faults
 from coeld.diagnosis.devices import incompatible
 from coeld.diagnosis.releases import UPDATE_HERE, mixed_releases
 from coeld.diagnosis.verdict import UNLOADED
+from coeld.host.units import size_text
 from coeld.settings.network import joined_address
 from coeld.wire.ipc.gpu import FAILED_STATES, GpuStatus
 from coeld.wire.status import Check, DaemonStatus, EngineStatus, Verdict
@@ -134,7 +135,7 @@ def machine(sensors: SensorsStatus, gpu: GpuStatus | None = None) -> Iterator[Ch
     if disk.blocked:
         advice = "The service cannot write to its store or fetch weights. Run: "
         advice += "sudo coeld service install"
-    yield Check("disk", f"{disk.free_bytes / 1e9:,.1f} GB free{speed}", advice)
+    yield Check("disk", f"{size_text(disk.free_bytes)} free{speed}", advice)
     yield from _gpu([each.name for each in sensors.gpus], gpu or GpuStatus())
 
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from coeld.diagnosis.devices import name_or_id, names_text, present
+from coeld.host.units import duration_text
 from coeld.wire.status import DaemonStatus
 
 SET_CLOCK: Final = "`sudo timedatectl set-ntp true`"
@@ -16,19 +17,13 @@ def wrong_clocks(status: DaemonStatus) -> Iterator[str]:
     odd = [one for one in devices if one.clock_ahead_s]
     if len(odd) == 1 and devices[2:]:
         lead_s = odd[0].clock_ahead_s
-        how = f"{_span(lead_s)} {'ahead of' if lead_s > 0 else 'behind'}"
+        how = f"{duration_text(abs(lead_s))} {'ahead of' if lead_s > 0 else 'behind'}"
         yield f"The clock of {name_or_id(odd[0])} is {how} the others: run {SET_CLOCK} there."
     elif odd and 2 * len(odd) < len(devices):
         yield f"The clocks of {names_text(odd)} are far from the others: run {SET_CLOCK} there."
     elif odd[1:]:
-        span = _span(max(abs(one.clock_ahead_s) for one in odd))
+        span = duration_text(max(abs(one.clock_ahead_s) for one in odd))
         yield (
             f"The clocks of {names_text(odd)} differ by {span}: run {SET_CLOCK} where `date` is "
             "wrong."
         )
-
-
-def _span(seconds: int) -> str:
-    units = ("days", 86_400), ("hours", 3600)
-    name, unit_s = next((each for each in units if abs(seconds) >= 1.5 * each[1]), ("minutes", 60))
-    return f"{round(abs(seconds) / unit_s):,} {name}"

@@ -16,6 +16,7 @@ from coeld.host.gpu import install_command
 from coeld.host.processes import without_secrets
 from coeld.host.sensors import Sensors
 from coeld.host.small_files import text
+from coeld.host.units import size_text
 from coeld.settings.config import Config
 from coeld.settings.network import is_loopback
 from coeld.sizing.context import CACHE_SHARE
@@ -103,7 +104,7 @@ def swap(engine: Path) -> Iterator[Check]:
         advice = "Each token waits for the disk: end other programs, or choose a smaller model."
         if not re.search(r"^Max locked memory\s+unlimited", text(engine / "limits"), re.M):
             advice += f" {ALLOW_LOCKING}"
-        yield Check("swap", f"{swapped_bytes / 1e6:,.0f} MB of the engine are swapped out", advice)
+        yield Check("swap", f"{size_text(swapped_bytes)} of the engine are swapped out", advice)
 
 
 def firewall(host: str) -> Iterator[Check]:

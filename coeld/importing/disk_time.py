@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
 
-from coeld.store.store import size_text
+from coeld.host.units import duration_text, size_text
 
 MEASURED_BYTES_MIN: Final = 500_000_000
 """Even a slow card writes less than this within a minute, so its speed is not measured."""
@@ -58,7 +58,7 @@ class DiskTime:
         self._download_bytes, self._disk_s = download_bytes, total_bytes / rate
         if self._disk_s >= NOTICE_S_MIN:
             self._notice = (
-                f"the disk will take about {self._disk_s / 60:.0f} min to write "
+                f"the disk will take about {duration_text(self._disk_s)} to write "
                 f"{size_text(total_bytes)} at {size_text(round(rate))}/s"
             )
             if download_bytes:

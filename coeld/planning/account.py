@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from coeld.host.units import size_text
 from coeld.ids import NodeId
 from coeld.planning.fleet import Machine
 from coeld.swarm.deployment.cost import CANDIDATES_BYTES, CostModel, layer_work_ns, miss_permille
@@ -89,7 +90,7 @@ class Account:
             (str(layer_work_ns(self._machines[node].cut_us) // 1000) for node in self._holders),
             " or ",
         )
-        terms = f"{layers} layers × {fixed_us} µs of fixed work + {_mb(size)}"
+        terms = f"{layers} layers × {fixed_us} µs of fixed work + {size_text(size)}"
         what = "norms, routers and gates" if self._demand.gate_bytes else "norms and routers"
         return self._memory_part(
             what, self.cost.trunk, terms, size, self._holders, fixed_layers=layers
@@ -99,13 +100,15 @@ class Account:
         layers, layer_bytes = self._demand.layers, self._demand.attention_bytes
         cache_bytes, _ = self._demand.attended(self._context_tokens)
         size = layers * layer_bytes + cache_bytes
-        terms = f"{layers} × {_mb(layer_bytes)} + {_mb(cache_bytes)} of KV cache = {_mb(size)}"
+        terms = f"{layers} × {size_text(layer_bytes)} + {size_text(cache_bytes)} of KV cache"
+        terms += f" = {size_text(size)}"
         return self._memory_part("attention", self.cost.attention, terms, size, self._holders)
 
     def _experts(self) -> TimeRow:
         demand = self._demand
         size = demand.layers * demand.used * demand.expert_bytes
-        terms = f"{demand.layers} × {demand.used} × {_mb(demand.expert_bytes)} = {_mb(size)}"
+        terms = f"{demand.layers} × {demand.used} × {size_text(demand.expert_bytes)}"
+        terms += f" = {size_text(size)}"
         resident = {
             block.device: self._model.resident_permille(block.device, block.size)
             for stage in self._route
@@ -120,7 +123,7 @@ class Account:
         size = self._demand.head_bytes
         last_ranks = ranks(self._route[-1])
         nodes = last_ranks if self._asker in last_ranks else [self._asker]
-        return self._memory_part("head", self.cost.head, _mb(size), size, nodes)
+        return self._memory_part("head", self.cost.head, size_text(size), size, nodes)
 
     def _table(self) -> TimeRow:
         reads, us = self._demand.table.reads if self._demand.table else 1, self.cost.table // 1000
@@ -222,8 +225,3 @@ def _link_source(machine: Machine) -> str:
 
 def _join_distinct(texts: Iterable[str], separator: str = ", ") -> str:
     return separator.join(dict.fromkeys(texts))
-
-
-def _mb(size: int) -> str:
-    decimals = 2 if size < 100_000_000 else 0
-    return f"{size / 1e6:,.{decimals}f} MB"

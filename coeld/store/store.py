@@ -36,6 +36,7 @@ from coeld.errors import (
     StartError,
     UnknownModel,
 )
+from coeld.host.units import size_text
 from coeld.ids import ModelHash
 from coeld.store import folders
 from coeld.store.checksums import ignore_read, is_sound, keep_crc32, pieces_sha256
@@ -113,10 +114,6 @@ def free_bytes(path: Path) -> int:
     while not path.exists():
         path = path.parent
     return shutil.disk_usage(path).free
-
-
-def size_text(count: int) -> str:
-    return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.1f} MB"
 
 
 class Store:

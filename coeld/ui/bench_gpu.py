@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from coeld.errors import BadRequest
+from coeld.host.units import size_text
 from coeld.ui.arguments import store_of, threads_of
 
 if TYPE_CHECKING:
@@ -49,10 +50,10 @@ def _speeds(found: "BothSides", prompt_tokens: int, gen_tokens: int) -> Iterator
         layer = phase.per_layer
         yield (
             f"  {name}, per layer: {layer['runs']:g} runs, {layer['operators']:g} operators, "
-            f"copies {layer['activation_bytes'] / 1e3:,.1f} kB of activations and "
-            f"{layer['weight_bytes'] / 1e3:,.1f} kB of weights"
+            f"copies {size_text(layer['activation_bytes'])} of activations and "
+            f"{size_text(layer['weight_bytes'])} of weights"
         )
-    yield f"  the GPU keeps {found.resident_bytes / 1e6:,.1f} MB of weights"
+    yield f"  the GPU keeps {size_text(found.resident_bytes)} of weights"
 
 
 def _decisions(found: "BothSides") -> Iterator[str]:
@@ -62,7 +63,7 @@ def _decisions(found: "BothSides") -> Iterator[str]:
         yield f"  {KINDS[kind]}: auto uses {choice}"
         for timing in curve.timings:
             yield (
-                f"    {curve.weight_bytes / 1e6:.2f} MB x {timing.rows:3} rows: "
+                f"    {size_text(curve.weight_bytes)} x {timing.rows:3} rows: "
                 f"CPU {timing.cpu_us / 1e3:.2f} ms, GPU {timing.gpu_us / 1e3:.2f} ms"
             )
         yield f"    their upload: {curve.upload_us / 1e3:.2f} ms"

@@ -35,7 +35,7 @@ def test_bench_counts_only_the_weights_in_memory_as_resident() -> None:
     words = f"bench {REAL_MODEL} --prompt-tokens 8 --gen-tokens 4 --repeats 1 --threads 1".split()
     said = subprocess.check_output([sys.executable, "-c", program, *words], text=True)
     assert "MB of experts in memory" in said
-    assert 0 < int(re.search(r"including (\d+) MB weights", said)[1]) <= 100
+    assert 0 < float(re.search(r"including ([\d.]+) MB weights", said)[1]) <= 100
 
 
 def test_one_device_answers_from_disk_and_says_what_that_costs(tmp_path) -> None:

@@ -83,8 +83,8 @@ def test_right_wrong_and_borderline_clocks_cause_no_gossip() -> None:
     ("leads_s", "said"),
     [
         ((-20 * DAY_S, 0, 0), "The clock of kitchen is 20 days behind the others: run "),
-        ((0, 7300, 0), "The clock of attic is 2 hours ahead of the others: run "),
-        ((None, 900, -900), "The clocks of attic and garage differ by 15 minutes: run "),
+        ((0, 7300, 0), "The clock of attic is 2 h ahead of the others: run "),
+        ((None, 900, -900), "The clocks of attic and garage differ by 15 min: run "),
         ((None, 0, 900), ""),  # the other one's record is still on its way
         ((0, 0, 0), ""),
     ],

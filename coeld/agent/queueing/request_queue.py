@@ -36,7 +36,7 @@ from coeld.errors import (
     Starting,
     Updating,
 )
-from coeld.store.store import size_text
+from coeld.host.units import size_text
 from coeld.swarm.events import (
     Admission,
     BeginRequest,

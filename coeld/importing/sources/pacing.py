@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from coeld.errors import FetchFailed
+from coeld.host.units import duration_text
 
 T = TypeVar("T")
 
@@ -78,7 +79,7 @@ class Pacer:
         else:  # the next attempt must end in time, and may take as long as the last
             left_s = limits.first_contact_s - (now_s - self._created_s)
             needed_s = pause_s + now_s - self._attempted_s
-        limit = f"for up to {_duration(left_s)}"
+        limit = f"for up to {duration_text(left_s)}"
         if failure.retries_max is not None:
             self._limited_retries += 1
             if self._limited_retries > failure.retries_max:
@@ -87,7 +88,9 @@ class Pacer:
         if left_s <= needed_s or failure.retry_after_s > limits.retry_after_max_s:
             raise FetchFailed(str(failure)) from failure
         if failure.retry_after_s > PAUSE_MAX_S:
-            self._on_wait(f"{failure.problem}: waiting {_duration(pause_s)}, as the server asks")
+            self._on_wait(
+                f"{failure.problem}: waiting {duration_text(pause_s)}, as the server asks"
+            )
         elif now_s - self._reported_s >= REPORT_S:
             self._reported_s = now_s
             self._on_wait(f"{failure.problem}: waiting and retrying {limit}")
@@ -105,7 +108,3 @@ class Pacer:
             now_s = time.monotonic()
             self._due_s = max(self._due_s, now_s - BURST_S) + received_bytes / rate
             time.sleep(max(0.0, self._due_s - now_s))
-
-
-def _duration(seconds: float) -> str:
-    return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, get_args
 
 from msgspec import to_builtins
 
+from coeld.host.units import size_text
 from coeld.settings.engine import Backend
 from coeld.sizing.shares import GROUP_MAX
 from coeld.ui import bench_gpu
@@ -132,7 +133,7 @@ def _lines(speed: "Speed") -> Iterator[str]:
     yield f"  prefill {speed.prompt_tokens:5} tokens  {speed.prefill_tokens_per_s:8.1f} tok/s"
     yield f"  decode  {speed.gen_tokens:5} tokens  {speed.decode_tokens_per_s:8.1f} tok/s"
     yield (
-        f"  reads   {speed.token_bytes / 1e6:.1f} MB per token: {speed.bandwidth_share:.0%} of the "
+        f"  reads   {size_text(speed.token_bytes)} per token: {speed.bandwidth_share:.0%} of the "
         f"memory bandwidth of {speed.memory_mb_per_s / 1000:.1f} GB/s"
     )
     weights_bytes = speed.weights_bytes
@@ -141,8 +142,8 @@ def _lines(speed: "Speed") -> Iterator[str]:
         yield f"  disk    {offloading(speed.offload)}"
     yield f"  load    {speed.load_s:.2f} s"
     yield (
-        f"  memory  {speed.resident_bytes / 1e6:.0f} MB resident, including "
-        f"{weights_bytes / 1e6:.0f} MB weights and {speed.kv_bytes / 1e6:.0f} MB KV cache"
+        f"  memory  {size_text(speed.resident_bytes)} resident, including "
+        f"{size_text(weights_bytes)} weights and {size_text(speed.kv_bytes)} KV cache"
     )
     for part in speed.parts:
-        yield f"          {part.name}: {part.blobs} x {part.bytes / part.blobs / 1e6:.2f} MB"
+        yield f"          {part.name}: {part.blobs} x {size_text(part.bytes / part.blobs)}"

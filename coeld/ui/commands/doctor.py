@@ -27,6 +27,7 @@ from coeld.errors import CoeldError
 from coeld.host.adapters import connected_adapters
 from coeld.host.daemon_client import get_status, post_json
 from coeld.host.places import SERVICE_SOCKET, places
+from coeld.host.units import size_text
 from coeld.settings.config import Config, chosen_file, environment_warnings, load
 from coeld.settings.former_defaults import former_defaults
 from coeld.store.encoders import Encoders
@@ -40,7 +41,7 @@ from coeld.store.integrity.scrub import (
     unused_weights,
 )
 from coeld.store.staging import remove_unfinished, unfinished
-from coeld.store.store import SERVICE_STATE, Store, size_text
+from coeld.store.store import SERVICE_STATE, Store
 from coeld.trust import swarm_key
 from coeld.ui.client import add_socket_options, socket_of
 from coeld.ui.models.conflicts import conflict_checks

@@ -16,6 +16,7 @@ from coeld.agent.shared_state.alias_file import (
 )
 from coeld.errors import CoeldError
 from coeld.host.daemon_client import STATUS_S, daemon_status, delete, get_json
+from coeld.host.units import size_text
 from coeld.importing.install import PARTS, usable_source
 from coeld.importing.install_options import InstallOptions
 from coeld.importing.own_template import OwnTemplate, read_own_template
@@ -24,7 +25,7 @@ from coeld.store.damage import installed, needs_repair
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.manifest import Manifest
 from coeld.store.staging import remove_unfinished, unfinished
-from coeld.store.store import Store, size_text
+from coeld.store.store import Store
 from coeld.swarm.table.aliases import (
     check_unaliased,
     next_entry,

@@ -19,6 +19,7 @@ from coeld.errors import StartError
 from coeld.host import sandbox
 from coeld.host.places import SERVICE_SOCKET
 from coeld.host.processes import without_secrets
+from coeld.host.units import size_text
 from coeld.settings.config import SYSTEM_VARIABLES, Config, load_system
 from coeld.settings.environment import with_variable
 from coeld.store.store import SERVICE_STATE, free_bytes
@@ -101,7 +102,7 @@ def _install_store(config: Config) -> None:
     sandbox.prepare_store(store)
     STORE.parent.mkdir(exist_ok=True)
     STORE.write_text(drop_in, "utf-8")
-    print(f"Models are stored in {store} ({free_bytes(store) / 1e9:,.1f} GB free).")
+    print(f"Models are stored in {store} ({size_text(free_bytes(store))} free).")
 
 
 def _remove_store_drop_in() -> None:

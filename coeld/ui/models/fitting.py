@@ -5,12 +5,12 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from coeld.errors import CoeldError, UnsupportedModel
+from coeld.host.units import size_text
 from coeld.importing.sources.catalogue import CatalogueEntry
 from coeld.planning.fit import catalogue_demand, named_fit
 from coeld.planning.fleet import Machine, swarm_machines
 from coeld.settings.config import Config
 from coeld.sizing.facts import UNSHARED
-from coeld.store.store import size_text
 from coeld.ui.device_speed import this_machine
 from coeld.ui.render.plan_summary import smaller_text
 from coeld.wire.status import DaemonStatus

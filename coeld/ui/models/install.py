@@ -11,6 +11,7 @@ from typing import Final
 from coeld.agent.shared_state.alias_file import set_own_defaults
 from coeld.errors import CoeldError
 from coeld.host.daemon_client import room_elsewhere
+from coeld.host.units import size_text
 from coeld.importing.install import install
 from coeld.importing.install_options import InstallHooks, InstallOptions
 from coeld.importing.sources.pacing import DownloadLimits
@@ -19,7 +20,7 @@ from coeld.settings.text_files import size_bytes
 from coeld.store.encoders import EncoderManifest
 from coeld.store.manifest import Manifest
 from coeld.store.staging import unfinished
-from coeld.store.store import Store, size_text
+from coeld.store.store import Store
 from coeld.ui.arguments import store_option
 from coeld.ui.client import socket_of
 from coeld.ui.models.precision import report_allocation

@@ -11,6 +11,7 @@ from coeld.agent.shared_state.alias_file import read_aliases
 from coeld.errors import CoeldError, ModelError
 from coeld.host.daemon_client import get_status
 from coeld.host.memory import read_memory
+from coeld.host.units import duration_text, size_text
 from coeld.importing.sources.catalogue import CatalogueEntry, catalogue
 from coeld.planning.encoder_fit import encoder_fit, free_here, free_in_swarm
 from coeld.planning.fit import catalogue_demand, devices_needed, encoder_memory, named_fit
@@ -21,14 +22,14 @@ from coeld.sizing.facts import ModelDemand
 from coeld.store.damage import missing_files
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.staging import unfinished
-from coeld.store.store import Store, size_text
+from coeld.store.store import Store
 from coeld.swarm.table.aliases import targets
 from coeld.ui.arguments import store_option
 from coeld.ui.client import socket_of
 from coeld.ui.models.conflicts import describe, kept_models
 from coeld.ui.models.fitting import hardware
 from coeld.ui.render.columns import COLUMNS, GAP, padded, wrapped
-from coeld.ui.render.plan_summary import FEWER_BITS, file_text, rough_duration
+from coeld.ui.render.plan_summary import FEWER_BITS, file_text
 from coeld.wire.demand import Alias
 from coeld.wire.status import DaemonStatus, FallbackStatus
 
@@ -272,7 +273,7 @@ def _fit_cells(found: Row) -> tuple[str, str, str]:
         how = f"{size_text(found['missing_bytes'])} short"
     speed, wait_s = found["tokens_per_s"], found["long_prompt_s"]
     speed_text = f"{speed:.{1 if speed < 10 else 0}f}" if speed else ""
-    return how, speed_text, rough_duration(wait_s) if wait_s else ""
+    return how, speed_text, duration_text(wait_s) if wait_s else ""
 
 
 def _fit_text(found: Row, briefly: bool = False) -> str:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from coeld.errors import BadRequest
+from coeld.host.units import size_text
 from coeld.importing.install_options import BUDGET_WIDTHS, read_calibration_text
 from coeld.settings.text_files import size_bytes
 from coeld.ui.arguments import integer_in_range
@@ -118,7 +119,7 @@ def report_allocation(allocation: "Allocation", chosen: "WidthPlan", name: str, 
         widths = [bits for row in plan.table for bits in row]
         table.add_row(
             label,
-            f"{plan.bytes / 1e6:.1f} MB",
+            size_text(plan.bytes),
             f"{plan.mean_bits:.2f}",
             f"{plan.error:.4g}",
             " / ".join(str(widths.count(bits)) for bits in BUDGET_WIDTHS),

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
+from coeld.host.units import size_text
 from coeld.ui.render.columns import printable, wrapped
 
 
@@ -87,14 +88,10 @@ def _traffic(ours: dict[str, Any]) -> str:
     wire = ours["wire"]
     if not (size := wire.get("rows_bytes")):
         return ""
-    text = f"{_megabytes(size)} to and from {ours.get('coordinator') or 'the coordinator'}"
+    text = f"{size_text(size)} to and from {ours.get('coordinator') or 'the coordinator'}"
     if not wire["kl_estimate"]:
         return f"{text}, lossless"
     sent_share = wire["token_rows"] / rows if (rows := wire.get("exact_token_rows")) else 1
     if (unrounded := wire.get("exact_bytes", size) * sent_share) > size:
         return f"{text}; rounding saved about {1 - size / unrounded:.0%}"
     return text
-
-
-def _megabytes(size: int) -> str:
-    return f"{size / 1e6:,.1f} MB" if size >= 100_000 else f"{size / 1e3:.1f} kB"

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from typing import Final
 
+from coeld.host.units import duration_text
 from coeld.ids import NodeId
 from coeld.ui.render.columns import shortened, table, wrapped
 from coeld.ui.render.pace import pace_text
@@ -40,7 +41,7 @@ def auction_text(status: AuctionStatus) -> str:
 def _opening(status: AuctionStatus) -> Iterator[str]:
     model = f"{status.model} ({status.model_bytes / 1e6:,.0f} MB)"
     if last := status.round:
-        when = "still open" if last.open else f"{_duration(last.age_s)} ago"
+        when = "still open" if last.open else f"{duration_text(last.age_s)} ago"
         event = "the model was opened" if last.event == "start" else last.event
         text = f"Round {last.number} for {model}, {when}. Cause: {event}."
         if all(offer.memory_bytes < status.model_bytes for offer in status.offers):
@@ -170,10 +171,3 @@ def _slices(devices: Sequence[NodeId], name: Namer) -> str:
 
 def _range(first: int, stop: int) -> str:
     return f"{first}-{stop - 1}" if stop - first > 1 else str(first)
-
-
-def _duration(seconds: float) -> str:
-    for unit, length_s in (("days", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * length_s:
-            return f"{seconds / length_s:.0f} {unit}"
-    return f"{seconds:.0f} s"

@@ -4,7 +4,6 @@ Four devices and one model fit in 24 lines of 80 columns.
 """
 
 import math
-import textwrap
 from collections.abc import Iterator
 from typing import Final
 
@@ -18,11 +17,12 @@ from coeld.diagnosis.devices import (
     present,
     primary_lots,
 )
-from coeld.host.durations import duration_text
-from coeld.ui.render.columns import COLUMNS, printable, shortened
+from coeld.host.units import duration_text
+from coeld.ui.render.columns import COLUMNS, GAP, padded, shortened, wrapped
 from coeld.ui.render.pace import pace_text
 from coeld.ui.render.readings import readings_lines
 from coeld.ui.render.swarm_summary import workload_text
+from coeld.ui.render.word_wrap import width
 from coeld.wire.layout import PARTICIPANTS_MAX
 from coeld.wire.status import DaemonStatus, RequestStatus
 from coeld.wire.status_node import MemberStatus
@@ -132,16 +132,16 @@ def _devices(status: DaemonStatus, now: float) -> Iterator[str]:
     running = [members[node] for node in states]
     rows = [("device", "state", "share", "memory used", "link, round trip")]
     rows += [(names[one.node], states[one.node], *_figures(one, status)) for one in running]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    widths[0] = max(widths[0], *map(len, names.values()))
+    widths = [max(map(width, column)) for column in zip(*rows, strict=True)]
+    widths[0] = max(widths[0], *map(width, names.values()))
     for row in rows:
-        cells = zip(row, "<<>><", widths, strict=True)
-        line = "  ".join(f"{cell:{side}{width}}" for cell, side, width in cells).rstrip()
+        line = GAP.join(map(padded, row, widths, "<<>><")).rstrip()
         # A long adapter name takes the place of the round-trip time.
-        yield line if len(line) <= COLUMNS else line.rsplit(", ", 1)[0][:COLUMNS]
+        yield line if width(line) <= COLUMNS else line.rsplit(", ", 1)[0][:COLUMNS]
     for device in devices:
         if not device.is_running:
-            yield f"{names[device.node]:{widths[0]}}  {device.state}{since(device.last_seen, now)}"
+            name = padded(names[device.node], widths[0])
+            yield f"{name}{GAP}{device.state}{since(device.last_seen, now)}"
     for member in running:
         if text := pace_text(member):
             is_left_out = member.node in status.node.routes.left_out
@@ -210,7 +210,7 @@ def _notes(status: DaemonStatus) -> Iterator[str]:
     for note in checks(status):
         is_news = note.advice or note.name in ("paused", "neighbour", "versions", "address")
         if is_news and note.name not in ("swarm", "device"):
-            yield from _wrapped(printable(f"{note.name} {note.found}. {note.advice}"))
+            yield from _wrapped(f"{note.name} {note.found}. {note.advice}")
     if (count := len(present(status))) > PARTICIPANTS_MAX:
         yield from _wrapped(
             f"The swarm has {count} devices. At most {PARTICIPANTS_MAX} compute a model, and the "
@@ -220,18 +220,8 @@ def _notes(status: DaemonStatus) -> Iterator[str]:
 
 
 def _time_left(seconds: float | None) -> str:
-    if seconds is None:
-        return ""
-    amount = f"{math.ceil(seconds)} s" if seconds < 90 else f"{seconds / 60:.0f} min"
-    return f", about {amount} left"
+    return "" if seconds is None else f", about {duration_text(seconds)} left"
 
 
 def _wrapped(text: str, indent: str = "") -> list[str]:
-    return textwrap.wrap(
-        text,
-        COLUMNS,
-        initial_indent=indent,
-        subsequent_indent="  ",
-        break_long_words=False,
-        break_on_hyphens=False,
-    )
+    return wrapped(text, indent, GAP) if text else []

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from coeld.host.durations import duration_text
+from coeld.host.units import duration_text, size_text
 from coeld.planning.forecast import (
     ACCEPTANCES,
     LONG_PROMPT_TOKENS,
@@ -46,11 +46,11 @@ def smaller_text(smaller: Smaller) -> str:
 
 def file_text(smaller: Smaller) -> str:
     speed = f", {_rounded(smaller['tokens_per_s'])} tok/s" if smaller["tokens_per_s"] else ""
-    return f"{smaller['name']} ({smaller['download_bytes'] / 1e9:.1f} GB{speed})"
+    return f"{smaller['name']} ({size_text(smaller['download_bytes'])}{speed})"
 
 
 def _fit(plan: Forecast) -> str:
-    missing = f"{plan.missing_bytes / 1e9:.2f} GB"
+    missing = size_text(plan.missing_bytes)
     if plan.runs and plan.resident:
         return f"Runs with experts on disk: {missing} of memory are missing."
     if plan.runs and plan.requantized:
@@ -93,7 +93,7 @@ def _failure(plan: Forecast) -> list[str]:
     speed = f"Decode at that context is then {after} tok/s" if is_slower else "Decode is no slower"
     return [
         f"If {lost} fails at {tokens:,} tokens of context, an answer pauses for "
-        f"{rough_duration(full.pause_s)}{unknown}. {speed}.",
+        f"{duration_text(full.pause_s)}{unknown}. {speed}.",
         *_spilling(plan, tokens),
         *_requantizing(plan),
     ]
@@ -136,11 +136,11 @@ def _disk(plan: Forecast) -> list[str]:
     if (table := plan.demand.table) is None:
         return []
     line = (
-        f"Disk: {plan.installed_bytes / 1e9:.1f} GB to install it, with an embedding table of "
-        f"{table.disk_bytes / 1e9:.1f} GB that stays there"
+        f"Disk: {size_text(plan.installed_bytes)} to install it, with an embedding table of "
+        f"{size_text(table.disk_bytes)} that stays there"
     )
     if plan.layout and len(plan.machines) > 1:
-        line += f"; at least {max(plan.disks_bytes) / 1e9:.1f} GB on each other device"
+        line += f"; at least {size_text(max(plan.disks_bytes))} on each other device"
     return [f"{line}."]
 
 
@@ -151,7 +151,7 @@ def _speed(plan: Forecast) -> str:
     wait = duration_text(plan.first_token_us / 1e6)
     waits = f"{wait} for {plan.usage.prompt_tokens:,} prompt tokens"
     if plan.long_prompt_us and plan.usage.prompt_tokens != LONG_PROMPT_TOKENS:
-        waits += f", {rough_duration(plan.long_prompt_us / 1e6)} for {LONG_PROMPT_TOKENS:,}"
+        waits += f", {duration_text(plan.long_prompt_us / 1e6)} for {LONG_PROMPT_TOKENS:,}"
     return f"Speed: {' to '.join(speeds)} tok/s; first token in {waits}."
 
 
@@ -191,13 +191,6 @@ def _unused(plan: Forecast) -> list[str]:
     if gpus := [machine.name for machine in plan.machines if machine.has_gpu]:
         lines.append(f"Only CPUs are counted, not the GPU of {', '.join(gpus)}.")
     return lines
-
-
-def rough_duration(seconds: float) -> str:
-    """Return an estimate in one unit, such as "45 s", "3 min" or "2.5 h"."""
-    if seconds < 120:
-        return f"{max(1, seconds):.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
 
 
 def _rounded(tokens_per_s: float) -> str:

@@ -7,7 +7,7 @@ from msgspec import to_builtins
 from rich.console import Console
 from rich.table import Table
 
-from coeld.host.durations import duration_text
+from coeld.host.units import duration_text, size_text
 from coeld.planning.fleet import profiles
 from coeld.planning.forecast import ACCEPTANCES, LONG_PROMPT_TOKENS, Forecast, changes, limit
 from coeld.planning.memory import DeviceMemory, cached_tokens, copied_tokens
@@ -120,7 +120,7 @@ def show(
     width = f", {quant}" if quant else width
     count = len(plan.machines)
     devices = f"{count} devices" if count > 1 else "1 device"
-    console.print(f"{plan.demand.name}{width}: {_weights_bytes(plan) / 1e9:.2f} GB on {devices}")
+    console.print(f"{plan.demand.name}{width}: {size_text(_weights_bytes(plan))} on {devices}")
     for line in summary_lines(plan, tried, devices_needed, smaller):
         console.print(line, soft_wrap=True)
     console.print()
@@ -226,7 +226,7 @@ def _losses(plan: Forecast) -> Table:
         disk = f"{machine.disk_mb_per_s} MB/s{'' if machine.disk_measured else ', estimated'}"
         table.add_row(
             machine.name,
-            f"{copied_bytes / 1e9:.1f} GB",
+            size_text(copied_bytes),
             disk if machine.disk_mb_per_s else "not known",
             _takeover_text(seconds),
         )
@@ -287,8 +287,8 @@ def _devices(plan: Forecast) -> Table:
         size = _weights_bytes(plan) if is_replica else _lots_bytes(plan, index)
         table.add_row(
             machine.name,
-            f"{machine.budget_bytes / 1e9:.1f} GB",
-            f"{size / 1e9:.1f} GB",
+            size_text(machine.budget_bytes),
+            size_text(size),
             what if runs else "all, as a replica" if is_replica else "nothing",
             f"{machine.kernel_mb_per_s / 1000:.1f} GB/s{'' if machine.measured else ' *'}",
             machine.link_kind,
@@ -301,7 +301,7 @@ def _changes(plan: Forecast, tried: Changes) -> Table:
     table = table_of("what would change", "with", speed, "")
     for what, other in tried:
         if not other.runs:
-            table.add_row(what, "", f"{other.missing_bytes / 1e9:.2f} GB still missing")
+            table.add_row(what, "", f"{size_text(other.missing_bytes)} still missing")
         else:
             now, then = plan.user_tokens_per_s, other.user_tokens_per_s
             gain = round(100 * (then / now - 1)) if plan.runs else 0

@@ -4,10 +4,9 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import timedelta
 
+from coeld.host.units import duration_text, size_text
 from coeld.importing.progress import Progress, stage_of
-from coeld.store.store import size_text
 
 
 @contextmanager
@@ -56,7 +55,7 @@ class Lines:
             if done * 10 // total <= before * 10 // total:
                 return
             rate = (done - before) / max(now - then, 1e-6)
-            left = timedelta(seconds=round((total - done) / rate))
+            left = duration_text((total - done) / rate)
             line += f", {size_text(round(rate))}/s, {left} left"
         self._last[stage] = done, now
         print(line, file=sys.stderr, flush=True)

@@ -8,6 +8,7 @@ import pytest
 
 from coeld.engine.model.ngrams.hashing import row_ids
 from coeld.errors import BadModelFile
+from coeld.host.units import size_text
 from coeld.importing import ngram_import
 from coeld.importing.formats.files import Files
 from coeld.importing.formats.gguf import GgufFile
@@ -15,7 +16,7 @@ from coeld.importing.formats.hf_folder import HfFolder
 from coeld.importing.importer import Precision
 from coeld.store.footprint import footprint
 from coeld.store.manifest import parse_manifest
-from coeld.store.store import Store, size_text
+from coeld.store.store import Store
 from coeld.ui.models import listing
 from lab.models.tiny_checkpoints import write_shards
 from tests.harness.ngram_tables import (

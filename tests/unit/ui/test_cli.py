@@ -340,7 +340,7 @@ def test_what_ails_a_device_is_shown_with_what_to_do() -> None:
     line = this_device(typed({"sensors": SENSORS, "engine": {"kernels": kernels}}))
     for part in ("31 % of the time", "84 °C", "clock 1,500 of 2,400 MHz", "under-voltage"):
         assert part in line
-    for part in ("battery 20 %, low", "0.1 GB free, reads 88 MB/s", "dense kernels 3.2 GB/s"):
+    for part in ("battery 20 %, low", "100.0 MB free, reads 88 MB/s", "dense kernels 3.2 GB/s"):
         assert part in line
     assert "RTX 4060: not used" in line
     advice = {check.name: check.advice for check in machine(typed(SENSORS, SensorsStatus))}

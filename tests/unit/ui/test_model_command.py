@@ -269,7 +269,7 @@ def test_the_configured_store_is_used(
     monkeypatch.chdir(place.parent)
     Path("agent.toml").write_text(f'[device]\nstore_dir = "{place.parent / "ssd"}"')
     run("add", str(tiny_gguf))
-    assert " MB once installed in " in capsys.readouterr().err.splitlines()[0]
+    assert " kB once installed in " in capsys.readouterr().err.splitlines()[0]
     assert Store(place.parent / "ssd").names() == ["tiny"]
     assert run("rm", "tiny") == 0
     assert not place.exists()
@@ -317,7 +317,7 @@ def test_rate_and_time_left_leave_out_what_was_resumed(capsys: Captured) -> None
         report(megabytes * 10**6, 10**9, "downloading")
     assert capsys.readouterr().err.splitlines() == [
         "downloading 50 % of 1.0 GB",
-        "downloading 60 % of 1.0 GB, 5.0 MB/s, 0:01:20 left",
+        "downloading 60 % of 1.0 GB, 5.0 MB/s, 80 s left",
     ]
 
 

@@ -43,7 +43,7 @@ def test_four_busy_devices_of_which_one_is_away_fit_24_lines_of_80_columns() -> 
         "raspberry~he-attic-3 active 50 % 0 of 16,000 MB this device",
         "raspberry~he-attic-2 active 50 % 0 of 16,000 MB Wi-Fi wlx00e04c680001",
         "raspberry~he-attic-1 standby - 0 of 16,000 MB cable eth0, 0.42 ms",
-        "reading the prompt: 2,048 of 9,900 tokens, about 3 min left",
+        "reading the prompt: 2,048 of 9,900 tokens, about 3.1 min left",
         "answering: 57 tokens so far",
         "and 18 more",
     ):
@@ -64,7 +64,7 @@ def test_a_start_shows_its_progress() -> None:
     status["node"]["routes"]["covered"] = 0
     status["weights"]["download"] = {"done_bytes": 30, "total_bytes": 120, "remaining_s": 8.2}
     lines = lines_of(status)
-    assert lines[1] == "  25 % done, about 9 s left"
+    assert lines[1] == "  25 % done, about 8.2 s left"
     assert "requests to this device: none" in lines
 
 

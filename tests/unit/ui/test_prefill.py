@@ -8,7 +8,7 @@ import pytest
 
 from coeld.ui.render.prefill import ERASE_LINE, showing_prefill
 
-LINE = "Reading the prompt: 25 % (1,000 of 4,000 tokens), about 1 min 5 s left"
+LINE = "Reading the prompt: 25 % (1,000 of 4,000 tokens), about 65 s left"
 TEXT = {"choices": []}
 
 

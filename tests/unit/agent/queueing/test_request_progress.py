@@ -44,8 +44,8 @@ def test_a_long_request_is_followed_through_its_states(caplog: pytest.LogCapture
     progress.take(replace(DONE, prompt_tokens=9900, cached_tokens=900, prefill_s=200.0))
     assert progress.complete
     assert caplog.messages == [
-        "tiny: reading the prompt, 1,500 of 9,900 tokens, about 3 min 20 s left",
-        "tiny: answered in 3 min 22 s: 9,900 prompt tokens (900 cached) at 45.0 tok/s, "
+        "tiny: reading the prompt, 1,500 of 9,900 tokens, about 3.3 min left",
+        "tiny: answered in 3.4 min: 9,900 prompt tokens (900 cached) at 45.0 tok/s, "
         "3 generated at 8.0 tok/s (stop)",
     ]
 
@@ -53,9 +53,9 @@ def test_a_long_request_is_followed_through_its_states(caplog: pytest.LogCapture
 @pytest.mark.parametrize(
     ("error", "level", "line"),
     [
-        (None, "INFO", "tiny: cancelled after 0.0 s, while waiting"),
+        (None, "INFO", "tiny: cancelled after 0 s, while waiting"),
         (BadRequest("the tool 'secret' is invalid"), "INFO", "tiny: refused: invalid request"),
-        (EngineGone("it died"), "WARNING", "tiny: failed after 0.0 s, while waiting: it died"),
+        (EngineGone("it died"), "WARNING", "tiny: failed after 0 s, while waiting: it died"),
     ],
 )
 def test_an_unfinished_request_gets_one_line_without_its_text(error, level, line, caplog) -> None:
@@ -70,7 +70,7 @@ def test_an_embedding_request_is_listed_and_logged(caplog: pytest.LogCaptureFixt
     assert (progress.status().state, progress.status().texts) == ("embedding", 3)
     progress.finish(Embedded([], [50]))
     assert progress.complete
-    assert caplog.messages == ["minilm: answered in 2.0 s: 3 texts, 50 tokens at 25.0 tok/s"]
+    assert caplog.messages == ["minilm: answered in 2 s: 3 texts, 50 tokens at 25.0 tok/s"]
 
 
 def test_each_answer_enters_the_latency_histograms_once() -> None:
