@@ -15,7 +15,7 @@ import msgspec
 from coeld.engine.core.request import FinishReason, Request
 from coeld.engine.serving.answer import AnswerHost, OutputSink, Prepared, prepare, request_for
 from coeld.engine.serving.conversations.turns import TurnTracker
-from coeld.engine.serving.grammar_memory import GRAMMARS
+from coeld.engine.serving.grammar_memory import GRAMMARS, SMALL_GRAMMAR_BYTES
 from coeld.engine.serving.open_model import OpenModel
 from coeld.engine.serving.pruning.pruner import Pruner
 from coeld.engine.serving.steps import CHECKING, DECODING, PREPARING, SMALL_REQUEST_BYTES, Steps
@@ -24,6 +24,7 @@ from coeld.engine.serving.text.checks import Unchecked, first_fault
 from coeld.engine.serving.text.tokenizer import Context
 from coeld.engine.serving.vision.images import Files
 from coeld.errors import NoModel, Unavailable
+from coeld.host.heap import give_memory_back
 from coeld.wire.requests import REPORTED_SAMPLING, Admitted, GenerationRequest
 
 REPLAYED_TOKENS_MAX: Final = 256
@@ -74,9 +75,12 @@ class Generation:
         if prepared.mask is None:
             return prepared, True
         self._grammar_bytes = self._grammar_bytes or prepared.mask.size_bytes
-        if GRAMMARS.take(self._reply, self._grammar_bytes, is_urgent=bool(self._inherited)):
-            return prepared, True
-        return prepared._replace(mask=None), False
+        has_room = GRAMMARS.take(self._reply, self._grammar_bytes, is_urgent=bool(self._inherited))
+        if not has_room:
+            prepared = prepared._replace(mask=None)
+        if self._grammar_bytes > SMALL_GRAMMAR_BYTES:
+            give_memory_back()  # compiling takes twice what it leaves
+        return prepared, has_room
 
     def _admit(self, outcome: tuple[Prepared, bool]) -> None:
         prepared, has_room = outcome

@@ -5,7 +5,7 @@ from typing import Final
 
 from coeld.engine.serving.replies import Reply
 
-GRAMMARS_BYTES_MAX: Final = 32 << 20
+GRAMMARS_BYTES_MAX: Final = 16 << 20
 """A single grammar may be larger."""
 SMALL_GRAMMAR_BYTES: Final = 4 << 20
 """A grammar of up to this size is not counted, and never waits."""
