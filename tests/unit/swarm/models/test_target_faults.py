@@ -121,3 +121,11 @@ def test_a_failed_load_counts_only_if_the_target_needs_that_device() -> None:
     assert member.sees(one, with_large(other, failing=True)) == "small"
     assert member.sees(one, with_large(other)) == "large"
     assert member.sees(with_large(one, LARGE.all_lots), with_large(other, failing=True)) == "large"
+
+
+def test_a_failed_load_is_forgotten_once_its_device_has_opened_the_target_again() -> None:
+    member, (one, other) = Member(), BOARDS
+    member.sees(one, with_large(other, failing=True))
+    member.sees(one, with_large(other))
+    assert member.sees(one) == "small"
+    assert member.fallbacks.why_unusable("large") == "large does not fit the running devices"
