@@ -119,3 +119,11 @@ def test_arm(tmp_path, mixers_here) -> None:
     mixers = for_arm(tmp_path / "mixers", *MIXERS)
     expected = dict.fromkeys(("dotprod", "neon", "plain"), mixers_here["plain"])
     assert checksums(run("qemu-aarch64", "-cpu", "max", mixers)) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which(ARM_GCC), reason="needs gcc-aarch64-linux-gnu")
+def test_the_arm_kernels_compile_with_the_flags_of_a_tuned_python(tmp_path) -> None:
+    flags = "-mcpu=cortex-a76+crypto", "-O0", "-w", "-S"
+    run(ARM_GCC, *flags, KERNELS / "dotprod.c", "-o", tmp_path / "dotprod.s")
+    assert "sdot" in (tmp_path / "dotprod.s").read_text()

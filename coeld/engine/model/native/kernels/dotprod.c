@@ -1,7 +1,9 @@
 /* Arm with the instruction that multiplies and adds four bytes at a time (Raspberry Pi 5, Jetson). */
-#include "rows.h"
 #if defined(__aarch64__)
+/* This precedes every header: it takes away what CFLAGS may add, such as +crypto, and GCC does not
+ * inline a function into one with fewer features. */
 #pragma GCC target("arch=armv8.2-a+dotprod")
+#include "rows.h"
 #define DOT vdotq_s32
 #define PLACED(w) (w)
 #define FOUR vdotq_laneq_s32
