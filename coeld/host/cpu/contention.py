@@ -9,6 +9,7 @@ kernel.org, filesystems/proc.rst and scheduler/sched-stats.rst.
 
 import os
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -42,7 +43,7 @@ class CpuTicks(NamedTuple):
 
 def thread_times(pid: int, root: Path = ROOT) -> ThreadTimes:
     """Return the times of a process by thread id, or none if the kernel does not keep them."""
-    rows = _of_threads(pid, "schedstat", root)
+    rows = _schedstats(pid, root)
     return {thread: RunnableTime(*map(int, row[:2])) for thread, row in rows.items() if row}
 
 
@@ -62,6 +63,7 @@ class ContentionSensor:
     def __init__(self, root: Path = ROOT) -> None:
         self._root = root
         self._last: tuple[int, CpuTicks, ThreadTimes] | None = None
+        self._parents: dict[int, int] = {}
         self._share = self._at_work = 1.0
         """The second is kept while the load lasts: full CPUs do not show how many want them."""
 
@@ -96,19 +98,33 @@ class ContentionSensor:
 
     def _own_ticks(self, pids: set[int]) -> int:
         """Add up these processes and their descendants, also those that have ended."""
+        self._update_parents()
         counted: dict[int, int] = {}
         while pids := pids - counted.keys():
             pid = pids.pop()
-            fields = text(f"{self._root}/proc/{pid}/stat").rpartition(")")[2].split()
-            counted[pid] = sum(map(int, fields[11:15:2]))  # utime and cutime
-            for children in _of_threads(pid, "children", self._root).values():
-                pids.update(map(int, children))
+            counted[pid] = sum(map(int, self._stat(pid)[11:15:2]))  # utime and cutime
+            pids.update(child for child, parent in self._parents.items() if parent == pid)
         return sum(counted.values())
 
+    def _update_parents(self) -> None:
+        """Read the parent of each new process. Some kernels, such as JetPack 6's, do not list a
+        process's children."""
+        known, self._parents = self._parents, {}
+        with suppress(OSError), os.scandir(f"{self._root}/proc") as entries:
+            for pid in (int(entry.name) for entry in entries if entry.name.isdecimal()):
+                if pid in known:
+                    self._parents[pid] = known[pid]
+                elif fields := self._stat(pid):
+                    self._parents[pid] = int(fields[1])
 
-def _of_threads(pid: int, file: str, root: Path) -> dict[str, list[str]]:
+    def _stat(self, pid: int) -> list[str]:
+        """Return the fields that follow a process's name, or none if it has ended."""
+        return text(f"{self._root}/proc/{pid}/stat").rpartition(")")[2].split()
+
+
+def _schedstats(pid: int, root: Path) -> dict[str, list[str]]:
     try:
         with os.scandir(f"{root}/proc/{pid}/task") as threads:
-            return {thread.name: text(f"{thread.path}/{file}").split() for thread in threads}
+            return {thread.name: text(f"{thread.path}/schedstat").split() for thread in threads}
     except OSError:  # it has ended
         return {}

@@ -1,6 +1,7 @@
 """The processor's share, from a /proc that is written here, and from the real one."""
 
 import os
+import shutil
 import subprocess
 
 import pytest
@@ -14,8 +15,9 @@ ENGINE, JOB = 5_000_001, 5_000_002
 
 
 class Board:
-    def __init__(self, root, cpus=4, threads=4):
-        self.root, self.cpus, self.threads = root, cpus, threads
+    def __init__(self, root, cpus=4, threads=4, parent=ENGINE):
+        """`parent` is the process that has started the job."""
+        self.root, self.cpus, self.threads, self.parent = root, cpus, threads, parent
         self.sensor, self.sums = ContentionSensor(root), [0.0] * 7
         self.sample()
 
@@ -25,12 +27,10 @@ class Board:
         loads = others, nice, engine, job, waiting, kernel, idle
         self.sums = [old + 200 * new for old, new in zip(self.sums, loads, strict=True)]
         others, nice, engine, job, waiting, kernel, idle = map(round, self.sums)
-        me = os.getpid()
         files = {
             "stat": f"cpu0 {others + job} {nice + engine} {kernel} {idle} 0 0 0 0\ncpu10 {idle} 0",
-            f"{me}/task/{me}/children": f"{ENGINE} {JOB} ",
-            f"{ENGINE}/stat": f"{ENGINE} (a) b) R {'0 ' * 10}{engine} 0 0 0",
-            f"{JOB}/stat": f"{JOB} (job) R {'0 ' * 10}0 0 {job} 0",
+            f"{ENGINE}/stat": f"{ENGINE} (a) b) R {os.getpid()} {'0 ' * 9}{engine} 0 0 0",
+            f"{JOB}/stat": f"{JOB} (job) R {self.parent} {'0 ' * 9}0 0 {job} 0",
             f"{ENGINE}/task/{ENGINE}/schedstat": f"{engine * 10**7} {waiting * 10**7} 1",
         }
         imitate(self.root / "proc", files)
@@ -53,6 +53,20 @@ class Board:
 )
 def test_only_other_programs_lower_the_share(tmp_path, loads, share):
     assert Board(tmp_path).sample(**loads) == share
+
+
+def test_a_job_counts_as_another_program_unless_it_descends_from_the_daemon(tmp_path):
+    imitate(tmp_path, {"proc/5000003/stat": f"5000003 (sh) S {ENGINE} {'0 ' * 13}"})
+    parents = os.getpid(), ENGINE, 5_000_003, 5_000_004
+    assert [Board(tmp_path, parent=each).sample(job=4) for each in parents] == [1, 1, 1, 0.5]
+
+
+def test_a_later_process_with_the_id_of_a_worker_is_another_program(tmp_path):
+    board = Board(tmp_path)
+    shutil.rmtree(tmp_path / f"proc/{JOB}")
+    board.sensor.share(ENGINE, range(4), 4)
+    board.parent = 5_000_004
+    assert board.sample(job=4) == 0.5
 
 
 def test_load_on_cpus_that_the_engine_does_not_need_costs_nothing(tmp_path):
