@@ -31,6 +31,8 @@ JETSON_LOADS: Final = (
     "sys/devices/platform/17000000.gpu/load",
     "sys/devices/gpu.0/load",  # Nano, TX2, Xavier
 )
+WSL: Final = "usr/lib/wsl/lib/libnvidia-ml.so.1", "dev/dxg"
+"""WSL 2 uses the driver of Windows, through this library and one device file for all vendors."""
 DEVFREQ: Final = "sys/class/devfreq"
 JETSON_CLOCKS: Final = ("*.gpu", "*.ga10b", "*.gv11b", "*.gp10b", "*.gm20b")
 VENDORS: Final = {"0x1002": "AMD", "0x10de": "NVIDIA", "0x8086": "Intel"}
@@ -102,8 +104,11 @@ def _completed(jetson: Gpu, nvml: Gpu) -> Gpu:
 def _import_nvml(root: Path) -> Any:
     """Imports pynvml if a driver is loaded and its device file can be opened, which the service's
     sandbox may forbid. Otherwise it would waste memory, and a Jetson's would print errors."""
-    device = root / ("dev/nvmap" if _jetson(root) else "dev/nvidiactl")
-    if (root / "proc/driver/nvidia/version").exists() and os.access(device, os.R_OK | os.W_OK):
+    linux = "proc/driver/nvidia/version", "dev/nvmap" if _jetson(root) else "dev/nvidiactl"
+    if any(
+        (root / driver).exists() and os.access(root / device, os.R_OK | os.W_OK)
+        for driver, device in (linux, WSL)
+    ):
         with contextlib.suppress(ImportError):
             return importlib.import_module("pynvml")
     return None

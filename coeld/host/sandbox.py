@@ -4,6 +4,7 @@ Python that is in a home folder or needs executable stacks."""
 import grp
 import os
 import pwd
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterable
@@ -19,6 +20,8 @@ USER: Final = "coeld"
 HOMES: Final = ("/home/", "/root/", "/run/user/")
 """The service cannot see these folders."""
 HIDDEN: Final = (*HOMES, "/tmp/", "/var/tmp/")
+SYSTEM_PATH: Final = "/usr/sbin:/usr/bin:/sbin:/bin"
+"""A program that the unit runs as root must not come from a folder on a user's PATH."""
 NO_THREADS: Final = 42
 THREAD_PROBE: Final = f"""
 import threading
@@ -87,6 +90,10 @@ def gpu_drop_in() -> str:
     groups = sorted({"render", "video"} & {group.gr_name for group in grp.getgrall()})
     lines = ["# Written by `coeld service install` from engine.gpu.", "[Service]"]
     lines += ["PrivateDevices=no", "ProtectClock=no", "MemoryDenyWriteExecute=no"]
+    if modprobe := shutil.which("nvidia-modprobe", path=SYSTEM_PATH):
+        # CUDA runs this setuid program to create its device files, which the sandbox forbids. They
+        # are /dev/nvidia0 and /dev/nvidiactl, and then /dev/nvidia-uvm.
+        lines += [f"ExecStartPre=-+{modprobe} {flags}" for flags in ("-c 0 -c 255", "-u -c 0")]
     return "\n".join([*lines, *(f"SupplementaryGroups={group}" for group in groups)]) + "\n"
 
 

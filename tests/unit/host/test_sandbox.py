@@ -39,3 +39,16 @@ def test_a_moved_store_gets_its_new_owner_both_ways(tmp_path, tiny_store, monkey
     monkeypatch.setattr(sandbox, "SERVICE_STATE", store.parent)
     sandbox.reclaim_state()
     assert {path.stat().st_uid for path in (store, *store.rglob("*"))} == {nobody}
+
+
+def test_the_device_files_of_cuda_are_made_outside_the_sandbox(tmp_path, monkeypatch):
+    (program := tmp_path / "nvidia-modprobe").touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert str(program) not in sandbox.gpu_drop_in()
+    monkeypatch.setattr(sandbox, "SYSTEM_PATH", str(tmp_path))
+    assert [line for line in sandbox.gpu_drop_in().splitlines() if "ExecStart" in line] == [
+        f"ExecStartPre=-+{program} -c 0 -c 255",
+        f"ExecStartPre=-+{program} -u -c 0",
+    ]
+    program.unlink()
+    assert "ExecStartPre" not in sandbox.gpu_drop_in()

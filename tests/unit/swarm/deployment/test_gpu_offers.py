@@ -1,5 +1,7 @@
 """A GPU's speed and memory, from the engine's report to the placement."""
 
+import sys
+
 import msgspec
 import pytest
 from msgspec.structs import replace
@@ -18,6 +20,7 @@ from coeld.wire.ipc.gpu import GpuStatus
 from coeld.wire.offer import Offer
 from coeld.wire.records import DeviceRecord
 from tests.fakes.cpus import imitate
+from tests.harness.sensor_sources import FakeNvml
 
 GB = 10**9
 DEMAND = ModelDemand(ModelHash("5e" * 32), "m", 8, 4, GB // 8, 0, top_k=2, hidden=1024)
@@ -103,6 +106,13 @@ def test_doctor_suggests_a_gpu_that_it_finds_and_names_one_that_has_failed(tmp_p
         assert any(suggest_gpu(parse(""), integrated, weights_gb * GB)) == gains
     *_, check = machine(sensors, GpuStatus("failed", "it has not answered for 30 s"))
     assert ("not answered" in check.found, "CPU computes" in check.advice) == (True, True)
+
+
+def test_wsl_shows_a_gpu_where_windows_has_the_driver_of_nvidia(tmp_path, monkeypatch) -> None:
+    monkeypatch.setitem(sys.modules, "pynvml", FakeNvml())
+    assert GpuSensor(imitate(tmp_path, {"dev/dxg": ""})).read() == []
+    imitate(tmp_path, {"usr/lib/wsl/lib/libnvidia-ml.so.1": ""})
+    assert GpuSensor(tmp_path).read() == GpuSensor(tmp_path, FakeNvml()).read() != []
 
 
 def test_a_gpu_that_is_not_in_use_is_gossiped_without_an_offer(tmp_path) -> None:
