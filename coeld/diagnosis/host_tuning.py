@@ -1,4 +1,4 @@
-"""Finds host settings that cost speed, for `coeld doctor`, each with a command and a source.
+"""Finds unfavourable host settings, for `coeld doctor`, each with a command and a source.
 
 Nothing is broken with them, so they are suggestions, which leave the exit status alone. Every
 command that changes a setting also makes it survive a reboot.
@@ -33,7 +33,12 @@ STMMAC_US_MAX: Final = 100
 PI_DRIVERS: Final = "macb", "bcmgenet"
 """These drive the built-in Ethernet of the Pi 5 and Pi 4 families."""
 COMMAND_S: Final = 5.0
-CPU_GOVERNORS: Final = f"{CPU}/cpufreq/policy*/scaling_governor"
+CPU_GOVERNORS: Final = (
+    f"$(grep -ls . /{CPU}/cpufreq/policy*/affected_cpus | sed s/affected_cpus/scaling_governor/)"
+)
+"""A shell expands this to the governors' files, except those of clusters that are wholly offline,
+which cannot be written."""
+LRU_GEN: Final = "sys/kernel/mm/lru_gen"
 MEMORY_GOVERNOR: Final = "sys/class/devfreq/dmc/governor"
 SILENCES_MIN: Final = 3
 """Fewer may be a reboot or a pulled cable."""
@@ -51,6 +56,7 @@ def suggestions(adapters: Sequence[Adapter], root: Path = ROOT) -> Iterator[Chec
     yield from _governor(root)
     yield from _memory_governor(root)
     yield from _sdram(root)
+    yield from _early_kills(root)
     yield from _journal(root)
     for adapter in [each for each in adapters if not each.wireless] or adapters:
         yield from _link(adapter, root)
@@ -108,12 +114,13 @@ def _governor(root: Path) -> Iterator[Check]:
         governor
         for policy in (root / CPU / "cpufreq").glob("policy*")
         if (governor := text(policy / "scaling_governor")) not in ("", "performance")
+        and text(policy / "affected_cpus")
         and not re.fullmatch("intel_pstate|.*-epp", text(policy / "scaling_driver"))
     }
     if slow:
         yield _suggestion(
             f"the CPU governor is {' and '.join(sorted(slow))}, which lowers the clock in pauses",
-            at_each_boot("cpu-governor", f"echo performance | tee /{CPU_GOVERNORS}", root),
+            at_each_boot("cpu-governor", f"echo performance | tee {CPU_GOVERNORS}", root),
             "https://github.com/danielcorrea-hellomatik/distributed-llama (paper/qwen3-30b-a3b)",
         )
 
@@ -125,6 +132,19 @@ def _memory_governor(root: Path) -> Iterator[Check]:
             f"the memory governor is {governor}, which raises the memory's clock late",
             at_each_boot("memory-governor", f"echo performance > /{MEMORY_GOVERNOR}", root),
             "https://github.com/geerlingguy/sbc-reviews/issues/2",
+        )
+
+
+def _early_kills(root: Path) -> Iterator[Check]:
+    """With `min_ttl_ms`, the kernel kills a process once any NUMA node has too few old pages that
+    it can evict. A Pi has several small nodes, and the weights are locked in them."""
+    is_enabled = text(root / LRU_GEN / "enabled") not in ("", "0x0000")
+    if is_enabled and (ttl_ms := number(root / LRU_GEN / "min_ttl_ms")):
+        yield _suggestion(
+            f"the kernel's min_ttl_ms is {ttl_ms}, so it may kill the engine while memory is still "
+            "free. With 0, a device that does run out of memory may stall for longer",
+            at_each_boot("min-ttl", f"echo 0 > /{LRU_GEN}/min_ttl_ms", root),
+            "https://github.com/raspberrypi/linux/issues/7085",
         )
 
 

@@ -3,6 +3,7 @@
 import json
 import re
 import socket
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -42,7 +43,32 @@ def commands(root: Path, *adapters: Adapter) -> list[str]:
 )
 def test_a_governor_that_lowers_the_clock_is_named(tmp_path, governor, driver, named) -> None:
     imitate(tmp_path, {f"{POLICY}/scaling_governor": governor, f"{POLICY}/scaling_driver": driver})
+    imitate(tmp_path, {f"{POLICY}/affected_cpus": "0 1 2 3\n"})
     assert [command[:16] for command in commands(tmp_path)] == ["echo performance"] * named
+
+
+def test_the_governor_of_a_cluster_that_is_offline_is_left_alone(tmp_path) -> None:
+    clusters = {POLICY: "0 1 2 3\n", POLICY.replace("policy0", "policy4"): "\n"}
+    for policy, cpus in clusters.items():
+        files = {"affected_cpus": cpus, "scaling_governor": "schedutil\n"}
+        imitate(tmp_path / policy, files)
+    (command,) = commands(tmp_path)
+    script = command.replace("$$", "$").replace("/sys/", f"{tmp_path}/sys/")
+    subprocess.run(["sh", "-c", script], check=True)
+    governors = [(tmp_path / policy / "scaling_governor").read_text() for policy in clusters]
+    assert governors == ["performance\n", "schedutil\n"]
+    assert commands(tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("enabled", "ttl_ms", "named"),
+    [("0x0003", 50, True), ("0x0007", 1000, True), ("0x0003", 0, False), ("0x0000", 50, False)],
+)
+def test_a_kernel_that_kills_while_memory_is_free_is_named(
+    tmp_path, enabled, ttl_ms, named
+) -> None:
+    imitate(tmp_path / "sys/kernel/mm/lru_gen", {"enabled": enabled, "min_ttl_ms": f"{ttl_ms}\n"})
+    assert commands(tmp_path) == ["echo 0 > /sys/kernel/mm/lru_gen/min_ttl_ms"] * named
 
 
 @pytest.mark.parametrize(
