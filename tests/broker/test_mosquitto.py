@@ -10,6 +10,7 @@ import aiomqtt
 import psutil
 import pytest
 
+from coeld.agent.bus.link import UNSENT_BYTES_MAX
 from coeld.agent.bus.topics import Card, Topics
 from coeld.ids import NodeId
 from coeld.swarm.events import NeighbourLost
@@ -49,6 +50,27 @@ def test_a_burst_of_a_thousand_messages_arrives_whole(mosquitto: Mosquitto) -> N
             for number in range(1000):
                 await one.bus.publish(one.beat(2 + number))
             await two.until(lambda: two.messages(one) >= before + 1000)
+
+    asyncio.run(scenario())
+
+
+def test_a_frozen_broker_neither_holds_up_the_sender_nor_fills_its_memory(
+    mosquitto: Mosquitto,
+) -> None:
+    async def scenario() -> None:
+        one, two = (Station(number, brokers=mosquitto.brokers, embedded=False) for number in (1, 2))
+        async with one.on_air(), two.on_air():
+            await linked(one, two)
+            (link,), payload = one.bus._links.values(), bytes(100_000)
+            psutil.Process(mosquitto.process.pid).suspend()
+            for _ in range(400):
+                link.publish("unheard", payload)
+                await asyncio.sleep(0)
+            unsent_bytes = sum(each["to_process"] for each in link._client._client._out_packet)
+            assert 0 < unsent_bytes <= UNSENT_BYTES_MAX + 2 * len(payload)
+            psutil.Process(mosquitto.process.pid).resume()
+            two.heard.clear()
+            await linked(one, two)
 
     asyncio.run(scenario())
 

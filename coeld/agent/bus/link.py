@@ -23,7 +23,9 @@ from coeld.agent.bus.patches import (
     check_connection,
     close,
     connect_through_adapter,
+    has_sent_all,
     limit_client,
+    publish_now,
     write_while_open,
 )
 from coeld.agent.bus.topics import Topics, client_id
@@ -42,6 +44,8 @@ CLOSE_S: Final = 0.3
 INBOX_MAX: Final = 4096
 PACKET_BYTES_MAX: Final = 4 << 20
 """A larger packet ends the connection; one above MESSAGE_BYTES_MAX is only dropped."""
+UNSENT_BYTES_MAX: Final = 4 << 20
+"""Further messages to a broker that does not read are lost. The keep-alive soon ends its link."""
 PAUSE_S: Final = (0.2, 5.0)
 STEADY_S: Final = 5.0
 """A connection that lasted this long starts over with the shortest pause."""
@@ -94,6 +98,8 @@ class BrokerLink:
         self._on_change = on_change
         self._rng = rng
         self._client: aiomqtt.Client | None = None
+        self._queued_bytes = 0
+        """This much was published since the client's queue was last empty."""
         self._attempt = asyncio.timeout(None)
         self._woken = asyncio.Event()
         self._why_down = ""
@@ -164,16 +170,19 @@ class BrokerLink:
         with contextlib.suppress(RuntimeError):  # there is no attempt just now
             self._attempt.reschedule(0.0)
 
-    async def publish(self, topic: str, payload: bytes, retain: bool = False) -> None:
-        """Publish with QoS 0. The message is lost if the link is down."""
-        if self._client and self.up:
-            with contextlib.suppress(aiomqtt.MqttError):  # `run` notices a broken link itself
-                await self._client.publish(topic, payload, retain=retain, timeout=ANSWER_S)
-            _raise_if_cancelled()
+    def publish(self, topic: str, payload: bytes, retain: bool = False) -> None:
+        """Publish with QoS 0, without waiting. The message is lost if the link is down."""
+        if self._client is None:
+            return
+        if has_sent_all(self._client):
+            self._queued_bytes = 0
+        if self._queued_bytes < UNSENT_BYTES_MAX:
+            self._queued_bytes += len(topic) + len(payload)
+            publish_now(self._client, topic, payload, retain)
 
-    async def publish_card(self) -> None:
+    def publish_card(self) -> None:
         """Send this device's card to all who listen at this broker under its identity."""
-        await self.publish(self._topics.one(self._me, self._me), self._card())
+        self.publish(self._topics.one(self._me, self._me), self._card())
 
     async def _listen(self) -> None:
         """Run one connection from beginning to end. Raises MqttError."""
@@ -211,7 +220,7 @@ class BrokerLink:
             self._on_change(self)
             if self.external:  # an access list may refuse subscriptions, or just drop messages
                 self._echo_due_s = clock() + ANSWER_S
-                await self.publish_card()
+                self.publish_card()
             async for message in client.messages:
                 self._echo_due_s = math.inf
                 self.received_at = clock()

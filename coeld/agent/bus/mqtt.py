@@ -163,10 +163,10 @@ class ControlBus:
             collector.poll(self._clock())
 
     async def publish(self, message: Message) -> None:
-        await self._post(self._topics.everybody(self._me), encode(message))
+        self._post(self._topics.everybody(self._me), encode(message))
 
     async def send(self, to: NodeId, message: Message) -> None:
-        await self._post(self._topics.one(to, self._me), encode(message))
+        self._post(self._topics.one(to, self._me), encode(message))
 
     async def publish_home_assistant(self, topic: str, text: str) -> None:
         """Publish for Home Assistant on the user's brokers. Only discovery topics are retained: a
@@ -178,9 +178,9 @@ class ControlBus:
             if (link := self._links.get(broker[:2])) and link.up:
                 if not retain and (link.address, topic) not in self._cleared:
                     self._cleared.add((link.address, topic))
-                    await link.publish(topic, b"", retain=True)
+                    link.publish(topic, b"", retain=True)
                 if enabled:
-                    await link.publish(topic, text.encode(), retain)
+                    link.publish(topic, text.encode(), retain)
 
     def introduce(self, address: Address) -> None:
         """Listen to the broker of a member whose id is not known yet."""
@@ -367,13 +367,13 @@ class ControlBus:
         finally:
             del self._links[link.address], self._tasks[link.address]
 
-    async def _post(self, topic: str, payload: bytes) -> None:
+    def _post(self, topic: str, payload: bytes) -> None:
         payload = self._seal(topic, payload)
         if self._broker:
             self._broker.publish(topic, payload)
         for broker in self._brokers:
             if link := self._links.get(broker[:2]):
-                await link.publish(topic, payload)
+                link.publish(topic, payload)
 
     def _receive(self, link: BrokerLink, topic: str, payload: bytes) -> None:
         sender = "unknown"
@@ -455,8 +455,8 @@ class ControlBus:
             self._give_way()
         elif card.started_ns > self._started_ns:
             self.connect(card.node, *card.mqtt)
-            if link and link.external and self._group:
-                self._group.create_task(link.publish_card(), name="card")
+            if link and link.external:
+                link.publish_card()
 
     def _on_client_gone(self, client: str) -> None:
         node = node_of_client(client)  # None: a person with mosquitto_sub

@@ -75,6 +75,16 @@ def write_while_open(client: aiomqtt.Client) -> None:
     paho.on_socket_register_write = wanted
 
 
+def publish_now(client: aiomqtt.Client, topic: str, payload: bytes, retain: bool) -> None:
+    """Queue a message with QoS 0. aiomqtt's own method waits until the socket has taken it."""
+    client._client.publish(topic, payload, retain=retain)
+
+
+def has_sent_all(client: aiomqtt.Client) -> bool:
+    """Return whether paho's queue, which is unbounded, is empty."""
+    return not client._client.want_write()
+
+
 def limit_client(client: aiomqtt.Client, connect_s: float, packet_bytes_max: int) -> None:
     """Connect within `connect_s`, and end the connection when the broker announces a packet that
     nobody of ours would send.
