@@ -69,9 +69,6 @@ class PathFinder:
         self._gossiped: dict[NodeId, tuple[Address, ...]] = {}
         """Holds the addresses in each record. They outlast a removal, as the record does for a
         while."""
-        self._dropped: dict[NodeId, int | None] = {}
-        """Holds the `inbound_incarnation` of each device that a new key has shut out. In a merge of
-        swarms it gets that key too, and does not greet again if its path to this device works."""
         self._traffic: dict[str, tuple[float, int, bool]] = {}
         """Holds, for each adapter, when its bytes were last counted, their number, and whether it
         is loaded."""
@@ -153,7 +150,6 @@ class PathFinder:
         """Stop probing the devices that the new key shuts out."""
         for peer in self._non_members():
             self._peers.pop(peer.node).close()
-            self._dropped[peer.node] = peer.inbound_incarnation
 
     def accept_links(self) -> None:
         """Take the present paths as the intended ones: see `PeerPaths.accept`."""
@@ -181,7 +177,7 @@ class PathFinder:
     def _peer(self, node: NodeId) -> PeerPaths | None:
         known = node in self._peers or node == self._me
         if not known and self._shared and len(self._peers) < PEERS_MAX:
-            self._peers[node] = PeerPaths(node, self._shared, self._dropped.pop(node, None))
+            self._peers[node] = PeerPaths(node, self._shared)
             self._changed(node, False)
         return self._peers.get(node)
 
@@ -197,8 +193,8 @@ class PathFinder:
         if peer := self._peer(node):
             peer.receive_greeting(theirs, source=writer.get_extra_info("peername")[0])
         adapter, kind = self._arrival(writer)
-        switches = peer.switches if peer else 0
-        return replace(self._greeting(), switches=switches, adapter=adapter, kind=kind)
+        ours = replace(self._greeting(), adapter=adapter, kind=kind)
+        return replace(ours, switches=peer.switches, reaches_you=peer.reachable) if peer else ours
 
     def _arrival(self, writer: asyncio.StreamWriter) -> tuple[str, AdapterKind]:
         """Return the adapter that a connection is bound to, or else the one with its address."""

@@ -36,6 +36,8 @@ class Greeting(Struct, frozen=True):
     adapter: Name = ""
     """The reply names the adapter on which the connection arrived."""
     kind: AdapterKind = AdapterKind.CABLE
+    reaches_you: bool = True
+    """The reply says whether its sender has a path that works in the other direction."""
 
 
 async def exchange_greetings(

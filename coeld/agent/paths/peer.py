@@ -2,7 +2,8 @@
 
 Each path has a task that probes it: rarely while nothing happens, and at once when somebody doubts
 the path in use. A switch is announced to the other device in a greeting, because connections that
-it has accepted may run over the path that died.
+it has accepted may run over the path that died. The reply to a greeting says whether the other
+direction works.
 """
 
 import asyncio
@@ -41,7 +42,8 @@ RETRY_S: Final = 1.0
 TIMER_S: Final = 0.005
 """The event loop may wake a task this much too early."""
 ONE_WAY_S: Final = 15.0
-"""A device that was reached this long ago and has not greeted back cannot reach this one."""
+"""A device has this long to test its own paths. If its replies say for this long that none works,
+it cannot reach this device."""
 
 log = logging.getLogger(__name__)
 
@@ -71,9 +73,7 @@ class _Prober:
 class PeerPaths:
     """Maintains the paths to one device. `close` ends its tasks."""
 
-    def __init__(
-        self, node: NodeId, surroundings: Surroundings, inbound_incarnation: int | None
-    ) -> None:
+    def __init__(self, node: NodeId, surroundings: Surroundings) -> None:
         self.node, self.name, self._shared = node, "", surroundings
         self._clock = asyncio.get_running_loop().time
         self.mentioned_at = self._clock()
@@ -84,8 +84,6 @@ class PeerPaths:
         """Grows whenever either device has changed its path to the other."""
         self.decided = False
         """A path is in use, or all have failed."""
-        self.inbound_incarnation = inbound_incarnation
-        """The device had this incarnation when it last connected to this one."""
         self._announced: tuple[Address, ...] = ()
         self._hints: tuple[Address, ...] = ()
         """These addresses come from mDNS, the configuration and name resolution."""
@@ -100,7 +98,11 @@ class PeerPaths:
         self._last_resort: Address | None = None
         """The device's connections come from here; behind a router, it may announce no other
         address."""
-        self._first_greeting_at = math.inf
+        self._is_reached: bool | None = None
+        """The device has a path to this one; None if that is not known."""
+        self._unreached_at = math.inf
+        """Its replies have said since this time that it has none."""
+        self._next_greeting: asyncio.TimerHandle | None = None
         self._has_used_cable = False
 
     @property
@@ -169,13 +171,10 @@ class PeerPaths:
             self._probe_all()
 
     def resend_greeting(self) -> None:
-        """Send a greeting on the path in use, and check the certificate there."""
-        if self._greeting_task:
-            self._greeting_task.cancel()
-        if self.current and self.current.works:
-            self._greeting_task = self._shared.tasks.create_task(
-                self._send_greeting(self.current), name="greet"
-            )
+        """Send a greeting on the path in use, and check the certificate there. Another follows
+        later, because the device may not have noticed yet that it has lost its own path."""
+        self._greet()
+        self._greet_later()
 
     def receive_greeting(self, greeting: Greeting, source: str = "") -> None:
         """Take a greeting of the device. `source`: where it came from, if the device connected."""
@@ -184,12 +183,12 @@ class PeerPaths:
         restarted = before is not None and before[0] != greeting.incarnation
         self.name, self.mentioned_at = greeting.name, self._clock()
         if before is None or restarted:
-            self._first_greeting_at, self._inbound_at = self._clock(), None
+            self._inbound_at = None
         if source and greeting.addresses:
             self._inbound_at, self._last_resort = self._clock(), (source, greeting.addresses[0][1])
-            self.inbound_incarnation = greeting.incarnation
+        self._note_reached(bool(source) or greeting.reaches_you)
         self.announce(greeting.addresses)
-        if before != self._remote_version:
+        if before != self._remote_version or (source and not self.reachable):
             self.retry()
         if before is not None and before != self._remote_version:
             self.doubt(verify=bool(source))
@@ -203,9 +202,9 @@ class PeerPaths:
     def close(self) -> None:
         for prober in self._probers.values():
             self._stop(prober)
-        for task in (self._resolver, self._greeting_task):
-            if task:
-                task.cancel()
+        for pending in (self._resolver, self._greeting_task, self._next_greeting):
+            if pending:
+                pending.cancel()
 
     def status(self) -> PathStatus:
         path = self.current if self.reachable else None
@@ -232,9 +231,31 @@ class PeerPaths:
         if not self.reachable:
             lost_at = max(self.current.answered_at, self._doubted_at) if self.current else -math.inf
             return True if self._inbound_at and self._inbound_at > lost_at else None
-        if self._remote_version and self._remote_version[0] == self.inbound_incarnation:
-            return True
-        return None if self._clock() < self._first_greeting_at + ONE_WAY_S else False
+        return self._is_reached
+
+    def _note_reached(self, is_reached: bool) -> None:
+        """A device that has no path is asked again, since its reply may already be outdated."""
+        if is_reached:
+            self._is_reached, self._unreached_at = True, math.inf
+            return
+        self._unreached_at = min(self._unreached_at, now := self._clock())
+        if now >= self._unreached_at + ONE_WAY_S:
+            self._is_reached = False
+        self._greet_later()
+
+    def _greet(self) -> None:
+        if self._greeting_task:
+            self._greeting_task.cancel()
+        if self.current and self.current.works:
+            self._greeting_task = self._shared.tasks.create_task(
+                self._send_greeting(self.current), name="greet"
+            )
+
+    def _greet_later(self) -> None:
+        if self._next_greeting:
+            self._next_greeting.cancel()
+        loop = asyncio.get_running_loop()
+        self._next_greeting = loop.call_later(ONE_WAY_S + TIMER_S, self._greet)
 
     def _start(self, candidate: PathCandidate) -> _Prober:
         prober = _Prober(Path(candidate))
@@ -316,6 +337,8 @@ class PeerPaths:
     async def _verify(self, path: Path, sock: socket.socket) -> None:
         ours = replace(self._shared.greeting(), switches=self.switches)
         theirs = await greetings.exchange_greetings(sock, self._shared.tls(), self.node, ours)
+        if not self.reachable:
+            self._unreached_at = math.inf  # after an outage, the device needs time too
         path.error, path.answered_at = None, self._clock()
         before, path.remote_adapter = path.remote_adapter, theirs.adapter
         if path is self.current and before and before != path.remote_adapter:

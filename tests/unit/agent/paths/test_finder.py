@@ -143,6 +143,31 @@ def test_both_ends_of_a_path_that_works_one_way_name_the_firewall(make, monkeypa
     uvloop.run(main())
 
 
+def test_a_device_learns_that_another_has_lost_its_path_and_found_it_again(
+    make, monkeypatch
+) -> None:
+    """`a` hears of the broken connection before `b` has tested its path."""
+    monkeypatch.setattr(peer, "ONE_WAY_S", 0.3)
+
+    async def main() -> None:
+        a, b = make("a", "127.0.0.1", "127.0.0.2"), make("b", "127.0.0.1")
+        a.announced = a.addresses[:1]
+        async with running(a, b):
+            a.finder.hint(b.node, b.addresses[0])
+            await until_async(lambda: a.path_to(b).get("reaches_us") and b.path_to(a))
+            await a.unplug(0)
+            greeted_at = (path := a.finder._peers[b.node]).mentioned_at
+            a.finder.doubt(b.node, verify=True)
+            await until_async(lambda: path.mentioned_at > greeted_at)
+            b.finder.doubt(a.node)
+            await until_async(a.advice)
+            assert a.advice()[0].startswith("b answers, but cannot reach this device")
+            b.finder.hint(a.node, a.addresses[1])
+            await until_async(lambda: a.path_to(b)["reaches_us"])
+
+    uvloop.run(main())
+
+
 def test_a_device_that_has_greeted_before_a_change_of_key_still_reaches_this_one(
     make, monkeypatch
 ) -> None:
