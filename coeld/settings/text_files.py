@@ -14,6 +14,8 @@ UNITS: Final = {
     "": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "tb": 10**12,
     "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40,
 }  # fmt: skip
+FENCE: Final = re.compile(r"^[ \t]*(```|~~~)", re.MULTILINE)
+COMMENT: Final = re.compile(r"//|/\*|#")
 
 
 def size_bytes(text: str) -> int:
@@ -33,6 +35,21 @@ def decoded(data: bytes, errors: str = "strict", whole: bool = True) -> str:
     except UnicodeDecodeError as exc:
         line = exc.object.count(b"\n", 0, exc.start) + 1
         raise ValueError(f"line {line} is not UTF-8; save it as UTF-8") from exc
+
+
+def with_line_feeds(text: str) -> str:
+    """Turns CRLF and CR into LF, so that a result does not depend on the editor."""
+    return re.sub(r"\r\n?", "\n", text)
+
+
+def foreign_syntax(text: str, offset: int) -> tuple[int, str] | None:
+    """`text` is invalid JSON, and its parser has stopped at `offset` or just after it. If the cause
+    is a Markdown code fence or a comment, returns its offset and what to do."""
+    if found := FENCE.search(text):
+        return found.start(1), "this is a Markdown code fence; keep only the JSON inside it"
+    if found := COMMENT.search(text, max(0, offset - 1), offset + 2):
+        return found.start(), "JSON allows no comments; delete this one"
+    return None
 
 
 def read_text(path: Path, bytes_max: int = -1) -> str:

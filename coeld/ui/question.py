@@ -1,7 +1,6 @@
 """Reads a question from the command line and from standard input."""
 
 import os
-import re
 import select
 import stat
 import sys
@@ -9,7 +8,7 @@ import time
 from typing import Final
 
 from coeld.errors import BadRequest
-from coeld.settings.text_files import decoded
+from coeld.settings.text_files import decoded, with_line_feeds
 
 NOTICE_S: Final = 2.0
 """If the input has not ended after this long, the user is told that the command waits for it."""
@@ -32,7 +31,7 @@ def read_question(words: list[str], raw: bool = False) -> str | None:
         return " ".join(words) if words else None
     piped = _standard_input()
     if not raw:
-        piped = re.sub(r"\r\n?", "\n", piped)
+        piped = with_line_feeds(piped)
     if not piped.strip() and {*words} - {"-"}:
         print("coeld: standard input is empty: only the question is sent", file=sys.stderr)
     if "-" in words:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coeld.errors import ConfigError
-from coeld.settings.text_files import read_whole_text
+from coeld.settings.text_files import foreign_syntax, read_whole_text
 
 FILE_BYTES_MAX: Final = 8 << 20
 """This is the limit of a request's body."""
@@ -60,6 +60,13 @@ def _read_object(path: str) -> dict[str, Any]:
         found = json.loads(read_whole_text(Path(path), FILE_BYTES_MAX))
     except ConfigError as exc:
         raise argparse.ArgumentTypeError(f"{exc} {ADVICE}") from exc
+    except json.JSONDecodeError as exc:
+        offset, cause = foreign_syntax(exc.doc, exc.pos) or (exc.pos, exc.msg)
+        located = json.JSONDecodeError(cause, exc.doc, offset)
+        place = f"line {located.lineno}, column {located.colno}"
+        raise argparse.ArgumentTypeError(
+            f"{path} is not valid JSON: {place}: {cause.removesuffix(' at')}. {ADVICE}"
+        ) from exc
     except (ValueError, RecursionError) as exc:
         raise argparse.ArgumentTypeError(f"{path} is not valid JSON: {exc}. {ADVICE}") from exc
     if not isinstance(found, dict):

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from coeld.errors import CoeldError
 from coeld.importing.sources.names import find_name, model_name, parse_alias
-from coeld.settings.text_files import decoded
+from coeld.settings.text_files import decoded, foreign_syntax
 from coeld.swarm.table.aliases import after_edit, targets
 from coeld.wire.defaults import Defaults
 from coeld.wire.demand import MODELS_MAX, Alias, Aliases, ModelNames
@@ -81,7 +81,8 @@ def _parsed(text: str) -> Any:
         if found is None:
             raise _invalid(text, len(text.rstrip()), f"the JSON is invalid ({exc})") from None
         offset = len(data[: int(found[2])].decode(errors="ignore"))
-        raise _invalid(text, offset, f"the JSON is invalid ({found[1]})") from None
+        mistake = foreign_syntax(text, offset) or (offset, f"the JSON is invalid ({found[1]})")
+        raise _invalid(text, *mistake) from None
 
 
 def _check_keys(text: str, row: list[Any], path: JsonPath) -> None:

@@ -12,7 +12,7 @@ from typing import Final, get_args
 
 from coeld.errors import BadRequest
 from coeld.settings.engine import Backend
-from coeld.settings.text_files import read_text
+from coeld.settings.text_files import read_text, with_line_feeds
 from coeld.ui.arguments import add_measuring_options, integer_in_range, store_of, threads_of
 from coeld.ui.models.names import stored_name
 
@@ -133,7 +133,8 @@ def run_kl(arguments: argparse.Namespace) -> None:
 
 def _text(arguments: argparse.Namespace) -> str:
     """Reads as much of the file as the windows can need. Raises ConfigError."""
-    return read_text(arguments.file, TOKEN_BYTES * arguments.context * arguments.chunks)
+    bytes_max = TOKEN_BYTES * arguments.context * arguments.chunks
+    return with_line_feeds(read_text(arguments.file, bytes_max))
 
 
 def _windows(arguments: argparse.Namespace) -> tuple[int, int, Callable[[int, float], None]]:

@@ -13,6 +13,7 @@ from coeld.errors import BadRequest, BudgetTooSmall
 from coeld.importing.quantize.allocation import WidthPlan
 from coeld.store.shape import expert_matrices, matrix_form
 from coeld.store.store import Store
+from coeld.ui.commands import eval as eval_command
 from coeld.ui.commands import model as model_command
 from coeld.ui.models.precision import size
 from coeld.ui.render.pictures import error_over_size
@@ -156,3 +157,19 @@ def test_settings_that_cost_much_accuracy_warn_and_install(
 ) -> None:
     assert run("add", str(tiny_gguf), *option.split()) == 0
     assert (f"warning: {option} " in capsys.readouterr().err) == warned
+
+
+def test_perplexity_does_not_depend_on_line_endings(
+    store: Store, tiny_gguf: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run("add", str(tiny_gguf), "--name", "tiny") == 0
+    eval_command.add_arguments(parser := argparse.ArgumentParser())
+    words = ["perplexity", "tiny", str(tmp_path / "lines.txt"), "--store", str(store.root)]
+    arguments = parser.parse_args([*words, "--context", "64", "--chunks", "2", "--json"])
+
+    def perplexity(end: str) -> float:
+        arguments.file.write_bytes(WORDS.replace(". ", f".{end}").encode())
+        arguments.run(arguments)
+        return float(json.loads(capsys.readouterr().out.splitlines()[-1])["perplexity"])
+
+    assert perplexity("\r\n") == perplexity("\r") == perplexity("\n") != perplexity(" ")

@@ -74,3 +74,20 @@ def test_an_example_whose_key_is_also_an_annotation_gets_a_warning(read, capsys)
 def test_a_file_that_is_too_large_is_refused_for_its_size(read):
     with pytest.raises(ArgumentTypeError, match="limit of 8 MiB"):
         read({"const": "a" * FILE_BYTES_MAX})
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("```json\n{}\n```", "line 1, column 1: this is a Markdown code fence"),
+        ("Here it is:\n\n  ~~~\n{}\n~~~", "line 3, column 3: this is a Markdown code fence"),
+        ('{\n"type": "object" // any\n}', "line 2, column 18: JSON allows no comments"),
+        ("/* any */ {}", "line 1, column 1: JSON allows no comments"),
+        ("{}\n# any", "line 2, column 1: JSON allows no comments"),
+        ('{"$id": "http://a#```" "type": "object"}', "line 1, column 24: Expecting ','"),
+    ],
+)
+def test_a_fence_or_a_comment_is_named_as_the_cause(tmp_path, text, cause):
+    (tmp_path / "schema.json").write_text(text)
+    with pytest.raises(ArgumentTypeError, match=cause):
+        response_format(str(tmp_path / "schema.json"))

@@ -61,6 +61,9 @@ def test_names_are_spelled_as_the_command_spells_them(store):
     ("old", "new", "cause"),
     [
         ('"old"', "'new'", "JSON is invalid"),
+        ('"old",', '"old", // mine', "no comments"),
+        ('"END"', '"END" /* mine */', "no comments"),
+        ('{\n  "', '```json\n{\n  "', "Markdown code fence"),
         ('"END"', '"END",]', "trailing comma"),
         ('"fallbacks"', '"fallback"', 'did you mean "fallbacks"'),
         ('"old"', '"old", "colour": 1', '"colour" is unknown'),
