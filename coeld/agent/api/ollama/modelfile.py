@@ -1,6 +1,7 @@
 """Translates between an alias's defaults and Ollama's Modelfile, as its API carries it. Pure."""
 
 import json
+import re
 from typing import Any, Final
 
 from msgspec import Struct
@@ -28,6 +29,8 @@ REFUSED: Final = {
     "modelfile": "Send from, system and parameters instead, as current Ollama clients do.",
 }
 """Maps the unsupported fields of /api/create to advice."""
+ENDS_QUOTATION: Final = re.compile(r'"""\s*[\r\n]')
+REQUOTED: Final = "# A Modelfile cannot escape triple quotes, so the next value has single ones."
 
 
 class CreateBody(Struct, rename={"source": "from"}):
@@ -88,11 +91,11 @@ def modelfile_text(model: str, defaults: Defaults) -> str:
     some of our parameters, which are therefore comments."""
     lines = [f"FROM {model}"]
     if defaults.system:
-        lines.append(f"SYSTEM {_quoted(defaults.system)}")
+        lines.append(_directive("SYSTEM", defaults.system))
     for name, value in _parameters(defaults):
-        line = f"PARAMETER {name} {_quoted(str(value))}"
+        line = _directive(f"PARAMETER {name}", str(value))
         lines.append(f"# {line}" if name in OWN_PARAMETERS else line)
-    lines += [f"MESSAGE {one.role} {_quoted(one.content)}" for one in defaults.messages]
+    lines += [_directive(f"MESSAGE {one.role}", one.content) for one in defaults.messages]
     return "\n".join(lines) + "\n"
 
 
@@ -105,6 +108,11 @@ def _parameters(defaults: Defaults) -> list[tuple[str, Any]]:
     ]
 
 
-def _quoted(text: str) -> str:
-    is_plain = text and text == text.strip() and "\n" not in text and not text.startswith('"')
-    return text if is_plain else f'"""{text}"""'
+def _directive(head: str, text: str) -> str:
+    """Ollama ends a quoted value at the first line that ends with triple quotes, and would read the
+    rest of it as directives."""
+    if text and text == text.strip() and not re.search(r'^"|[\r\n]', text):
+        return f"{head} {text}"
+    if ENDS_QUOTATION.search(text):
+        return f"{REQUOTED}\n" + _directive(head, text.replace('"""', "'''"))
+    return f'{head} """{text}"""'

@@ -8,6 +8,7 @@ import pytest
 from starlette.applications import Starlette
 
 from coeld.agent.api.names_in_use import NamesInUse
+from coeld.agent.api.ollama.modelfile import REQUOTED, modelfile_text
 from coeld.agent.api.ollama.models import Discovery
 from coeld.agent.api.server.gate import ANONYMOUS
 from coeld.wire.defaults import Defaults
@@ -56,3 +57,17 @@ def test_a_client_without_a_key_does_not_see_the_system_prompt() -> None:
         defaults=lambda *_: Defaults(system="private", stop=("private",)),
     )
     assert "private" not in show(models, {ANONYMOUS: True}).text
+
+
+@pytest.mark.parametrize(
+    ("system", "written"),
+    [
+        ('Quote with """', 'SYSTEM Quote with """'),
+        ('A """b""" c\nd """', 'SYSTEM """A """b""" c\nd """"""'),
+        ("A\rFROM b", 'SYSTEM """A\rFROM b"""'),
+        ('"""A""" \nFROM b', f"{REQUOTED}\nSYSTEM \"\"\"'''A''' \nFROM b\"\"\""),
+        ('A""""\nFROM b', f'{REQUOTED}\nSYSTEM """A\'\'\'"\nFROM b"""'),
+    ],
+)
+def test_no_line_of_a_system_prompt_becomes_a_directive(system: str, written: str) -> None:
+    assert modelfile_text("tiny", Defaults(system=system)) == f"FROM tiny\n{written}\n"
