@@ -1,7 +1,8 @@
 """Measures how fast the kernels of this device run, on synthetic weights.
 
-The weights are larger than most second level caches. Each kernel runs a few times and the best run
-counts. What matters most is measured first, because nothing long begins after `LIMIT_S`.
+A decoded token reads weights that no cache holds, so the runs take turns on copies of the weights
+that exceed the largest cache. The median run counts, because a device cannot sustain its best one.
+What matters most is measured first, because nothing long begins after `LIMIT_S`.
 
 A *cut* is an exchange of activations with another device. It costs more than the network takes,
 because the processor's caches are full of weights. So a row is sent over loopback after weights
@@ -13,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import product
 from typing import Any, Final
 
 import numpy as np
@@ -24,7 +26,9 @@ from coeld.engine.model.native import read_memory, structs
 from coeld.engine.model.native.sessions import CpuSession
 from coeld.engine.model.weights import Weights
 from coeld.errors import OnnxRuntimeError
+from coeld.host import memory
 from coeld.host.cgroups import cpu_cores
+from coeld.host.cpu.topology import largest_cache_bytes
 from coeld.settings.engine import Backend
 from coeld.store.onnx_blobs import expert_blob
 from coeld.store.shape import (
@@ -43,7 +47,12 @@ LIMIT_S: Final = 1.2
 """Only FORMATS are begun after this time, so the whole measurement takes less than 2 s."""
 REPEATS: Final = 5
 RUN_S: Final = 0.08
-"""One kernel with one number of rows is repeated for at most this long."""
+"""One kernel with one number of rows runs REPEATS times, unless that takes longer than this. With
+one row it always runs for this long."""
+CACHE_FACTOR: Final = 3
+"""The copies of the weights take this multiple of the largest cache."""
+COPIES_BYTES_MAX: Final = 400_000_000
+"""They take at most this much, and at most a quarter of the available memory."""
 
 FORM: Final = MatrixFormat(8, 64)
 FORMATS: Final = ("Q4_0", "Q4_K")
@@ -83,7 +92,7 @@ def measure(clock_mhz: int = 0, limit_s: float = LIMIT_S, backend: Backend = "na
     made: dict[Kind, Callable[[int], Timing]] = {}
     if backend == "onnxruntime":
         with suppress(OnnxRuntimeError):  # then a model's experts stay native, too
-            made["experts"] = _experts([*map(_as_session, _layer())])
+            made["experts"] = _experts(lambda: [*map(_as_session, _layer())])
     found: dict[Kind, list[Timing]] = {kind: [] for kind in KINDS}
     until = time.monotonic() + limit_s
     one, *_, many = ROWS
@@ -112,7 +121,7 @@ def _matrix(name: str, n: int, k: int) -> dict[str, NDArray[Any]]:
 
 
 def _layer() -> list[Weights]:
-    """Make the experts of one layer of SHAPE, which together are larger than caches."""
+    """Make the experts of one layer of SHAPE."""
     return [
         Weights.made(
             {
@@ -140,14 +149,25 @@ def _boxed(*matrices: tuple[str, int, int]) -> dict[str, NDArray[Any]]:
     }
 
 
+def copies_of(size_bytes: int) -> int:
+    """Count the copies of some weights that together exceed the caches."""
+    room_bytes = min(COPIES_BYTES_MAX, memory.read_memory().available_bytes // 4)
+    wanted = -(-CACHE_FACTOR * largest_cache_bytes() // size_bytes)
+    return max(1, min(wanted, room_bytes // size_bytes))
+
+
 def _dense() -> Callable[[int], Timing]:
-    weights = Weights.made(_boxed(("m", SHAPE.vocab, WIDTH)))
-    size = tensor_bytes(weights.ref)
-    graph = linear_graph(weights, "m", SHAPE.vocab, WIDTH)
+    def make() -> Weights:
+        return Weights.made(_boxed(("m", SHAPE.vocab, WIDTH)))
+
+    size = tensor_bytes((first := make()).ref)
+    copies = [first, *(make() for _ in range(copies_of(size) - 1))]
+    graphs = [linear_graph(each, "m", SHAPE.vocab, WIDTH) for each in copies]
 
     def run(rows: int) -> Timing:
         x = np.ones((rows, WIDTH), np.float32)
-        return Timing(rows, _best_us(lambda turn: graph.run(x)), size, size * rows)
+        us = _median_us(lambda turn: graphs[turn % len(graphs)].run(x), is_sustained=rows == 1)
+        return Timing(rows, us, size, size * rows)
 
     return run
 
@@ -157,14 +177,15 @@ def _tiled_speed(fmt: str) -> int:
     data = np.full(TILE_FORMATS[fmt].shape(FORMAT_ROWS, WIDTH), 17, np.uint8)
     weights, x = Weights.made({"m.w": Tiled(data, fmt)}), np.ones((ROWS[-1], WIDTH), np.float32)
     graph = linear_graph(weights, "m", FORMAT_ROWS, WIDTH)
-    return max(1, FORMAT_ROWS * x.size // _best_us(lambda turn: graph.run(x)))
+    return max(1, FORMAT_ROWS * x.size // _median_us(lambda turn: graph.run(x)))
 
 
-def _experts(made: list[Weights]) -> Callable[[int], Timing]:
-    """Time a layer of experts as coeld.engine.model.experts runs it. Rows choose in turn, so that
-    one row does not find the experts of the run before in a cache."""
-    size = tensor_bytes(made[0].ref)
-    compute = some_experts(SHAPE, made)
+def _experts(make: Callable[[], list[Weights]]) -> Callable[[int], Timing]:
+    """Time a layer of experts as coeld.engine.model.experts runs it. Runs take the layers and
+    their experts in turn, so that none finds its weights in a cache."""
+    size = tensor_bytes((first_layer := make())[0].ref)
+    copies = [first_layer, *(make() for _ in range(copies_of(size * SHAPE.experts) - 1))]
+    layers = [some_experts(SHAPE, each) for each in copies]
 
     def run(rows: int) -> Timing:
         x, feeds = np.ones((rows, WIDTH), np.float32), []
@@ -175,7 +196,13 @@ def _experts(made: list[Weights]) -> Callable[[int], Timing]:
             np.put_along_axis(gates, chosen, 1 / SHAPE.top_k, axis=1)
             feeds.append(gates)
         read = min(SHAPE.experts, rows * SHAPE.top_k) * size
-        us = _best_us(lambda turn: compute(x, feeds[turn % len(feeds)]))
+        turns = [*product(feeds, layers)]
+
+        def one(turn: int) -> None:
+            gates, compute = turns[turn % len(turns)]
+            compute(x, gates)
+
+        us = _median_us(one, is_sustained=rows == 1)
         return Timing(rows, us, read, rows * SHAPE.top_k * size)
 
     return run
@@ -207,7 +234,7 @@ def _attention() -> Callable[[int], Timing]:
         arguments.cosine = arguments.sine = turns.ctypes.data
         arguments.segments, arguments.segment_count = segment.ctypes.data, 1
         x = np.ones((rows, WIDTH), np.float32)
-        us = _best_us(lambda turn: graph.run(x, arguments))
+        us = _median_us(lambda turn: graph.run(x, arguments))
         return Timing(rows, us, read, rows * read)
 
     return run
@@ -215,28 +242,27 @@ def _attention() -> Callable[[int], Timing]:
 
 MAKERS: Final[dict[Kind, Callable[[], Callable[[int], Timing]]]] = {
     "dense": _dense,
-    "experts": lambda: _experts(_layer()),
+    "experts": lambda: _experts(_layer),
     "attention": _attention,
 }
 
 
-def _best_us(run: Callable[[int], object]) -> int:
-    """Return the microseconds of the quickest of a few runs, each of which gets its number.
+def _median_us(run: Callable[[int], object], is_sustained: bool = False) -> int:
+    """Return the microseconds of the median of some runs, each of which gets its number.
 
     Where a quota allows fewer cores than that uses, it is one of many in a row that counts: what
     fits into a quota's grant says nothing of these, which pause, and begin again with cold caches.
     """
-    until, allowed, found = time.perf_counter() + RUN_S, cpu_cores(), []
-    for turn in range(REPEATS):
-        found.append(_timed(run, range(turn, turn + 1)))
-        if time.perf_counter() > until:
-            break
-    best_s, used_s = min(found)
-    if allowed and used_s > allowed * best_s:
+    until, allowed = time.perf_counter() + RUN_S, cpu_cores()
+    found = [_timed(run, range(1))]
+    while time.perf_counter() < until and (is_sustained or len(found) < REPEATS):
+        found.append(_timed(run, range(len(found), len(found) + 1)))
+    took_s, used_s = sorted(found)[(len(found) - 1) // 2]
+    if allowed and used_s > allowed * min(found)[0]:
         turns = range(max(2, round(RUN_S * allowed / used_s)))
         all_s, used_s = _timed(run, turns)
-        best_s = max(all_s, used_s / allowed) / len(turns)
-    return max(1, round(best_s * 1e6))
+        took_s = max(all_s, used_s / allowed) / len(turns)
+    return max(1, round(took_s * 1e6))
 
 
 def _timed(run: Callable[[int], object], turns: range) -> tuple[float, float]:

@@ -9,11 +9,12 @@ and tools/perf/Documentation/intel-hybrid.txt.
 
 import os
 import re
+from collections import Counter
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from coeld.host.cgroups import usable_cores
-from coeld.host.small_files import ROOT, number, text
+from coeld.host.small_files import ROOT, matching, number, text
 
 CPU: Final = "sys/devices/system/cpu"
 LITTLE: Final = 0.55
@@ -63,6 +64,20 @@ def little_cpus(root: Path = ROOT) -> frozenset[int]:
     """Return the machine's little cores, whatever this process's affinity is."""
     cpus = {int(path.parent.name[3:]) for path in (root / CPU).glob("cpu[0-9]*/cpu_capacity")}
     return frozenset(cpus - _without_little(cpus, root))
+
+
+def largest_cache_bytes(root: Path = ROOT) -> int:
+    """Return the size of the largest level of cache, or 0 if it is unknown. A processor may have
+    several caches of that level, such as one for each chiplet, and these add up."""
+    caches = {
+        (number(f"{folder}/level"), text(f"{folder}/shared_cpu_list")): 1024 * int(size[1])
+        for folder in matching(root, f"{CPU}/cpu[0-9]*/cache/index[0-9]*")
+        if (size := re.fullmatch(r"(\d+)K", text(f"{folder}/size")))
+    }
+    levels = Counter[int]()
+    for (level, _cpus), size_bytes in caches.items():
+        levels[level] += size_bytes
+    return max(levels.values(), default=0)
 
 
 def _without_little(cpus: set[int], root: Path) -> frozenset[int]:
