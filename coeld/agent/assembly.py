@@ -20,6 +20,7 @@ from coeld.agent.joining.membership import Membership
 from coeld.agent.queueing.request_queue import RequestQueue
 from coeld.agent.repair.relapse_file import RelapseFile
 from coeld.agent.repair.self_repair import SelfRepair
+from coeld.agent.speeds_file import SpeedsFile
 from coeld.agent.support.account_check import AccountCheck
 from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.weights.transfers import Transfers
@@ -41,6 +42,7 @@ from coeld.swarm.events import (
     NeighbourLost,
     RelapsesRead,
     ResourcesSampled,
+    SpeedsRead,
     Tick,
 )
 from coeld.swarm.node import Node, NodeConfig
@@ -91,12 +93,15 @@ class Parts:
         )
         self.relapses = RelapseFile(device.where.state_dir, me)
         relapses = await asyncio.to_thread(self.relapses.read)
+        self.speeds = SpeedsFile(device.where.state_dir, me)
+        speeds = await asyncio.to_thread(self.speeds.read)
         await self.bus.start()
         node = _node_config(self.reach, device.name, self.bus.port)
         self.core = Node(me, incarnation, node, rng)
         """Only `deliver` and the driver call it."""
         self.node = NodeWatch(self.core.view)
         self.deliver(RelapsesRead(*relapses))
+        self.deliver(SpeedsRead(speeds))
         self.gossip = GossipFeed(self.node)
         self.bus.name_of = lambda other: self.node.view.devices.name_of(other)
         self.mdns = await in_state_thread(

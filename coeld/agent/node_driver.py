@@ -27,6 +27,7 @@ from coeld.swarm.events import (
     RefuseRequest,
     Report,
     SaveRelapses,
+    SaveSpeeds,
     Send,
     SlotEffect,
     Tick,
@@ -56,7 +57,8 @@ class NodeDriver:
     async def run(self) -> None:
         """Drive the node until cancelled."""
         with closing(self._parts.gossip), closing(self._parts.node):
-            await run_until(self._relapses.run(), self._drive())
+            saving = run_until(self._relapses.run(), self._parts.speeds.run())
+            await run_until(saving, self._drive())
 
     async def _drive(self) -> None:
         """Messages that wait are decided on together. A slow device that decided on each would
@@ -115,6 +117,8 @@ class NodeDriver:
                 self._parts.models.library.delete(name)
             case SaveRelapses(record, counted_at):
                 self._relapses.save(record, counted_at)
+            case SaveSpeeds(speeds):
+                self._parts.speeds.save(speeds)
             case SetHealth():
                 self._parts.engine.set_health(effect)
             case Report(text):

@@ -1,9 +1,8 @@
 """Samples this machine's resources, for the swarm and for `coeld status`.
 
 The default memory budget is what the engine has or could still get, less a reserve. A configured
-budget applies as far as the memory exists. The speeds are those that the engine measured for its
-kernels. They are lowered in proportion while the clock is throttled, so that the swarm gives this
-device less work. Any further slowdown is measured, as the `Pace`.
+budget applies as far as the memory exists. The speeds are those of the engine's calibration. A
+slowdown is reported as the `Pace`, whether other programs, the clock or real passes show it.
 coeld.swarm.perception decides which changes are published.
 """
 
@@ -26,7 +25,7 @@ from coeld.host.gpu import GpuSensor
 from coeld.host.memory import RESERVE_BYTES, anonymous_bytes, default_budget_bytes, read_memory
 from coeld.host.small_files import ROOT
 from coeld.sizing.context import CACHE_SHARE
-from coeld.sizing.facts import FULL_PACE, GpuOffer, Pace, Resources
+from coeld.sizing.facts import GpuOffer, Pace, Resources
 from coeld.sizing.readings import Readings
 from coeld.store.store import free_bytes
 from coeld.wire.status_host import (
@@ -63,7 +62,8 @@ class Speeds(NamedTuple):
     gpu: GpuOffer | None = None
     threads: int = 0
     work_factor: float = 1.0
-    """Real work runs at this part of its best speed."""
+    """Real work runs at this part of its usual speed."""
+    hardware: str = ""
 
 
 UNKNOWN: Final = Speeds()
@@ -172,7 +172,6 @@ class Sensors:
         self._load_percent += SMOOTHING * (psutil.cpu_percent() - self._load_percent)
         self._sparing = spares(battery, self._battery_least_percent, self._sparing)
         self._history.add(heat)
-        clock = self._history.pace(speeds.clock_mhz)
         cache_bytes = self._cache_bytes or int(memory.total_bytes * CACHE_SHARE)
         fresh = Resources(
             memory_budget_bytes=self._budget(),
@@ -180,18 +179,19 @@ class Sensors:
             spare_bytes=min(int(self._room_bytes) - self._budget(), cache_bytes + RESERVE_BYTES),
             cache_bytes=cache_bytes,
             cpu_load_percent=min(100, max(0, round(self._load_percent))),
-            kernel_mb_per_s=round(speeds.kernel_mb_per_s * clock),
-            row_mb_per_s=round(speeds.row_mb_per_s * clock),
-            cut_us=round(speeds.cut_us / clock),
+            kernel_mb_per_s=speeds.kernel_mb_per_s,
+            row_mb_per_s=speeds.row_mb_per_s,
+            cut_us=speeds.cut_us,
+            hardware=speeds.hardware,
             gpu_name=self._first_gpu.name,
             gpu_memory_bytes=self._first_gpu.memory_total_bytes or 0,
-            gpu=speeds.gpu and speeds.gpu.slowed(clock),
+            gpu=speeds.gpu,
             sparing=self._sparing or not within(self._hours, time.localtime()),
             disk_mb_per_s=self.disk_mb_per_s,
             offload_bytes=self.offload_bytes,
             disk_free_bytes=self._disk_free_bytes,
             celsius=min(200, max(0, heat.celsius or 0)),
-            pace=self._pace(speeds, engine_pid, clock),
+            pace=self._pace(speeds, engine_pid),
             readings=Readings(
                 memory_pressure_percent=memory.pressure_percent if memory.pressure_known else None,
             ),
@@ -211,17 +211,14 @@ class Sensors:
         disk = DiskStatus(self._disk_free_bytes, self.disk_mb_per_s, self._is_store_blocked)
         return SensorsStatus(*self._shown, disk, list(self._gpus.read()))
 
-    def _pace(self, speeds: Speeds, engine_pid: int | None, clock: float) -> Pace:
-        """`clock` is the part of a slowdown that the offered speeds contain already."""
-        if not (engine_pid and speeds.threads):
-            return FULL_PACE
-        try:
-            cpus = os.sched_getaffinity(engine_pid)
-        except OSError:  # it has just ended
-            return FULL_PACE
-        share = self._contention.share(engine_pid, cpus, speeds.threads)
-        work = min(1.0, speeds.work_factor / clock)
-        return Pace(max(1, round(100 * min(share, work))), busy=share < work)
+    def _pace(self, speeds: Speeds, engine_pid: int | None) -> Pace:
+        """The clock and real passes may show the same slowdown, so only the lowest counts."""
+        own, share = min(self._history.pace(speeds.clock_mhz), speeds.work_factor), 1.0
+        if engine_pid and speeds.threads:
+            with contextlib.suppress(OSError):  # it has just ended
+                cpus = os.sched_getaffinity(engine_pid)
+                share = self._contention.share(engine_pid, cpus, speeds.threads)
+        return Pace(max(1, round(100 * min(share, own))), busy=share < own)
 
     def _budget(self) -> int:
         return int(

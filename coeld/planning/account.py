@@ -12,7 +12,8 @@ from typing import Final
 from coeld.host.units import size_text
 from coeld.ids import NodeId
 from coeld.planning.fleet import Machine
-from coeld.swarm.deployment.cost import CANDIDATES_BYTES, CostModel, layer_work_ns, miss_permille
+from coeld.sizing.sections import layer_work_ns
+from coeld.swarm.deployment.cost import CANDIDATES_BYTES, CostModel, miss_permille
 from coeld.swarm.deployment.network_cost import PERMILLE, sum_bytes
 from coeld.wire.layout import StageBlocks, leader, ranks
 

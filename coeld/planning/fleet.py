@@ -22,8 +22,8 @@ from coeld.settings.engine import EngineSettings
 from coeld.settings.toml_text import Line, parse_toml, read_toml
 from coeld.sizing.context import CACHE_SHARE
 from coeld.sizing.facts import FULL_PACE, UNSHARED, CoreShare, ModelDemand, Pace
+from coeld.sizing.sections import LAYER_PERCENT
 from coeld.sizing.shares import GROUP_MAX
-from coeld.swarm.deployment.cost import LAYER_PERCENT
 from coeld.swarm.deployment.fleet import CUT_US, FleetLink, both_ways
 from coeld.wire.layout import PARTICIPANTS_MAX
 from coeld.wire.records import CUT_US_MAX, MeasuredLink

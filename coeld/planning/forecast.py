@@ -37,7 +37,6 @@ LONG_PROMPT_TOKENS: Final = 8000
 ACCEPTANCES: Final = 0.6, 0.8
 """Plans assume that a draft head is right this often. Others report about 0.8 for Qwen3.6."""
 DRAFT_LENGTHS: Final = range(1, 5)
-CORRECTION: Final = "correction"
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +55,6 @@ class Workload:
     """A running swarm may have measured this; see `Fleet`."""
     summary: WorkloadSummary = DEFAULT_WORKLOAD
     """The layout is chosen for this."""
-    decode_time_percent: int = 100
-    """A running swarm's answers took this part of their predicted time per token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -375,28 +372,18 @@ def _timed(plan: Forecast, layout: Layout, model: CostModel) -> Forecast:
     gain = 1.0 if layout.offloading else chunk_gain(model.fleet, plan.route, asker, tokens)
     context_tokens = plan.request_tokens or plan.demand.context_max
     slowest = Pricing(model).slowest(layout.primary, layout.replicas)
-    percent, parts = plan.usage.decode_time_percent, account.parts()
-
-    def corrected_us(predicted_ns: int) -> int:
-        return max(1, predicted_ns * percent // 100_000)
-
-    token_us = corrected_us(sum(account.cost))
     last = shares(plan.route[-1], plan.demand.experts).items()
     heads = (plan.draft_head_bytes[int(n, 16)] for n, lots in last if plan.demand.last_layer(lots))
     lengths = DRAFT_LENGTHS if all(heads) else ()
-    if percent != 100:
-        more_us = token_us - sum(account.cost) // 1000
-        how = f"answers took {percent} % of the above"
-        parts += (TimeRow(CORRECTION, more_us, how, "measured by the swarm"),)
     return replace(
         plan,
-        user_tokens_per_s=1e6 / corrected_us(slowest.decode_ns),
+        user_tokens_per_s=1e6 / _us(slowest.decode_ns),
         long_prompt_us=long_ns // 1000 if context_tokens > LONG_PROMPT_TOKENS else None,
-        token_us=token_us,
-        drafting_us=tuple(corrected_us(model.drafting_ns(plan.route, asker, n)) for n in lengths),
-        best_tokens_per_s=1e6 / corrected_us(sum(best_cost)),
+        token_us=_us(sum(account.cost)),
+        drafting_us=tuple(_us(model.drafting_ns(plan.route, asker, n)) for n in lengths),
+        best_tokens_per_s=1e6 / _us(sum(best_cost)),
         prefill_us=int(model.prompt_ns(plan.route, asker, tokens) / gain) // 1000,
-        parts=parts,
+        parts=account.parts(),
         slowest=account.slowest(),
     )
 
@@ -409,15 +396,18 @@ def loss_model(plan: Forecast) -> LossModel | None:
     rows = zip(plan.machines, plan.memories, plan.held, strict=True)
     holders = {node_of(at): Holder(*row) for at, row in enumerate(rows)}
     fleet = _fleet(plan.demand, plan.machines, plan.usage)
-    percent = plan.usage.decode_time_percent
-    return LossModel(fleet, layout, holders, asker, percent) if all(layout.standby) else None
+    return LossModel(fleet, layout, holders, asker) if all(layout.standby) else None
+
+
+def _us(ns: int) -> int:
+    return max(1, ns // 1000)
 
 
 def limit(found: Forecast) -> str:
     """Describe what the time per token depends on most."""
     if not found.runs:
         return "memory"
-    part = max((each for each in found.parts if each.what != CORRECTION), key=lambda part: part.us)
+    part = max(found.parts, key=lambda part: part.us)
     if part.what in NETWORK:
         kinds = sorted({m.link_kind for m in found.machines})
         return f"{part.what}: the network ({', '.join(kinds)}) and the work at its ends"

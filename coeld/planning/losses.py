@@ -64,8 +64,6 @@ class LossModel(NamedTuple):
     layout: Layout
     holders: Mapping[NodeId, Holder]
     asker: NodeId
-    decode_time_percent: int = 100
-    """A running swarm's answers took this part of their predicted time per token."""
 
     def worst(self, tokens: int) -> LossCost:
         """Return the longest pause, with the lowest speed. A device beside the asker must hold a
@@ -102,8 +100,8 @@ class LossModel(NamedTuple):
             round(replaying.prompt_ns(route, self.asker, tokens - kept, kept) / 1e9, 3),
             round(slowest[0], 3) if slowest else None,
             round(slowest[1], 3) if slowest else None,
-            round(speed_before * 100 / self.decode_time_percent, 3),
-            round(speed * 100 / self.decode_time_percent, 3),
+            round(speed_before, 3),
+            round(speed, 3),
         )
 
     def _room_bytes(self, node: NodeId, lots: LotSet, tokens: int) -> int | None:

@@ -122,6 +122,8 @@ class Resources:
     """The engine could have this much memory beside its budget."""
     cache_bytes: int = field(default=0, kw_only=True)
     """The KV cache of one request may take this much; 0 means unknown."""
+    hardware: str = field(default="", kw_only=True)
+    """See `Kernels.hardware`. It is empty while the speeds are unknown."""
     celsius: int = 0
     """This is the highest temperature that is measured; 0 means unknown."""
     disk_mb_per_s: int = 0

@@ -1,9 +1,15 @@
 """Divides a model into *sections*, whose layers count as equal: its tail, and the rest. Pure."""
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from coeld.sizing.facts import SCORE_PERCENT, ModelDemand
 from coeld.sizing.lot_sets import layer_set
+
+LAYER_PERCENT: Final = 10
+"""A layer's small operators take this part of `Device.cut_us`, which also runs on cold caches."""
+SUM_VALUE_COST: Final = 1200
+"""In prefill, one value of an all-reduce costs as much as this many multiply-adds: packing,
+encrypting, adding and the next norm."""
 
 
 class Section(NamedTuple):
@@ -45,6 +51,40 @@ def prefill_work(demand: ModelDemand, first: int, stop: int) -> int:
     _, scores = demand.attended((first + stop) // 2, front.layers)
     scores = scores * SCORE_PERCENT[demand.kv_bits] // 100
     return (stop - first) * (len(front.layers) * weights + scores)
+
+
+def layer_work_ns(cut_us: int) -> int:
+    """Return the fixed work of one layer, which does not depend on the size of its weights."""
+    return cut_us * 1000 * LAYER_PERCENT // 100
+
+
+class RowWork(NamedTuple):
+    """Holds what one row costs a device in some layers, as the cost model counts it."""
+
+    fixed: float
+    """Every rank does this work."""
+    mixers: float
+    """The ranks divide this work by their shards."""
+    neuron: float
+    """One neuron of a routed expert costs this much."""
+
+
+def row_bytes(demand: ModelDemand, layers: range) -> RowWork:
+    """Count the bytes of weights that a decoded token reads."""
+    parts = sections(demand)
+    mixers = sum(each.common_layers(layers) * each.attention_bytes for each in parts)
+    neuron = 3 * demand.hidden * parts[0].expert_bytes / parts[0].expert_weights
+    return RowWork(len(layers) * demand.trunk_bytes / demand.layers, mixers, neuron)
+
+
+def row_multiply_adds(demand: ModelDemand, layers: range, ranks: int) -> RowWork:
+    """Count the multiply-adds of a prompt's token. A rank does half of the work on each of a
+    layer's two sums between the all-reduces, so that half is included."""
+    front = sections(demand)[0]
+    fixed = demand.trunk_bytes / demand.layers - demand.gate_bytes + demand.gate_weights / ranks
+    fixed += demand.hidden * SUM_VALUE_COST if ranks > 1 else 0
+    count = front.common_layers(layers)
+    return RowWork(count * fixed, count * front.attention_weights, 3 * demand.hidden)
 
 
 def _expert_bytes(demand: ModelDemand, layers: range) -> int:

@@ -10,8 +10,9 @@ from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand
 from coeld.swarm.deployment.auction import AuctionView
 from coeld.swarm.deployment.fleet import Fleet, fleet_of, lasting_offer, participants
+from coeld.swarm.node_status import delivered
 from coeld.swarm.snapshot import Swarm
-from coeld.swarm.summary import Prediction, predict, why_idle
+from coeld.swarm.summary import Prediction, predict, route_of, why_idle
 from coeld.swarm.view import PlacementView
 from coeld.wire.layout import Layout, StageBlocks, Standing, ranks, stages
 from coeld.wire.status_auction import (
@@ -30,7 +31,8 @@ UNEVEN_FACTOR: Final = 1.25
 def describe_auction(state: PlacementView, swarm: Swarm, now: float) -> AuctionStatus:
     """Offers are those at the time of the winning bid, and owners are the present ones."""
     auction, demand, in_use = state.auction, state.demand, state.layout
-    current = swarm.records
+    current, measured = swarm.records, swarm.decode
+    predicted_us = _present_token_us(swarm, state)
     if auction.bids and not auction.missing_bytes:
         offered = {**current, **{offer.origin: offer for offer in auction.offers}}
         swarm = replace(swarm, present=tuple(map(lasting_offer, offered.values())))
@@ -38,6 +40,7 @@ def describe_auction(state: PlacementView, swarm: Swarm, now: float) -> AuctionS
     for row in offers:
         if row.node in current:
             row.speed_percent, row.busy, _lasting = current[row.node].device.pace
+            row.delivered = delivered(current[row.node])
     absent = state.failover.absent
     route = stages(in_use.blocks(absent) or ()) if in_use else ()
     layouts = filter(None, (in_use, *auction.bids))
@@ -56,7 +59,19 @@ def describe_auction(state: PlacementView, swarm: Swarm, now: float) -> AuctionS
         replaced=sorted(in_use.holders & absent) if in_use else [],
         owners=[row for stage in route for row in owners(demand, stage)],
         round_due=auction.pending,
+        predicted_tokens_per_s=round(1e6 / predicted_us, 2) if predicted_us else None,
+        measured_tokens_per_s=round(1e6 / max(1, measured.plain_token_us), 2) if measured else None,
     )
+
+
+def _present_token_us(swarm: Swarm, state: PlacementView) -> int | None:
+    """Predict a token's time at the best holder or replica, since requests are forwarded."""
+    if (layout := state.layout) is None:
+        return None
+    nodes = swarm.records.keys() & {*layout.holders, *layout.replicas}
+    views = (replace(swarm, present=(swarm.records[n], *swarm.present)) for n in nodes)
+    found = (predict(v, layout, route_of(v, layout, state.failover.absent)) for v in views)
+    return min((each.token_us for each in found if each), default=None)
 
 
 def owners(demand: ModelDemand, stage: StageBlocks) -> Iterator[OwnerStatus]:

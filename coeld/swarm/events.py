@@ -10,6 +10,7 @@ from msgspec import Struct
 from coeld.ids import ModelHash, NodeId
 from coeld.sizing.facts import ModelDemand, Resources
 from coeld.wire.deaths import Death
+from coeld.wire.delivery import LearnedSpeeds
 from coeld.wire.demand import Install, Installed
 from coeld.wire.health import RelapseCause, RelapseRecord
 from coeld.wire.ipc.node import EngineReport, SetHealth, SlotOrder, SlotReport
@@ -123,6 +124,12 @@ class RelapsesRead(_Event, frozen=True):
 
     record: RelapseRecord
     counted_at: float
+
+
+class SpeedsRead(_Event, frozen=True):
+    """The agent has read what SaveSpeeds wrote."""
+
+    speeds: LearnedSpeeds
 
 
 class SubmissionFailed(_SlotEvent, frozen=True):
@@ -335,6 +342,12 @@ class SaveRelapses(Struct, frozen=True):
     counted_at: float
 
 
+class SaveSpeeds(Struct, frozen=True):
+    """Remember these across restarts of the daemon."""
+
+    speeds: LearnedSpeeds
+
+
 class BeginRequest(Struct, frozen=True):
     request: int
     slot: int
@@ -371,6 +384,7 @@ Effect = (
     | Admission
     | DeleteModel
     | SaveRelapses
+    | SaveSpeeds
     | SetHealth
     | Report
 )

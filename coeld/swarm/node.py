@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import FULL_PACE, NodeConfig, Pace
+from coeld.swarm.delivered import DeliveredSpeeds
 from coeld.swarm.deployment.fleet import LAN
 from coeld.swarm.deployment.target_speeds import SpeedPredictor
 from coeld.swarm.events import (
@@ -35,6 +36,7 @@ from coeld.swarm.events import (
     Report,
     ResourcesSampled,
     SlotEvent,
+    SpeedsRead,
     StorageChecked,
     SubmissionFailed,
     Tick,
@@ -60,6 +62,7 @@ from coeld.wire.ipc.node import (
     CallFailed,
     HealthChanged,
     KvMemoryChanged,
+    PassesTimed,
     SelfTestEnded,
     SetHealth,
 )
@@ -89,6 +92,7 @@ class Node:
         self._pace = PaceFilter()
         self.residency = Residency(Fallbacks(SpeedPredictor), config.idle_s or NEVER)
         self.slots = [Slot(self.perception, 0, config)]
+        self._speeds = DeliveredSpeeds(self.perception, self.slots)
         self.relapses = Relapses()
         self._probation = Probation(self.perception, self.relapses, self.slots)
         self._submissions = SubmissionLog(self.perception)
@@ -254,11 +258,12 @@ class Node:
 
     def _decide(self, now: float) -> None:
         self._decided = self._change_counts()  # its own changes cause one more decision
+        self._out += self._speeds.update(now)
         self._reside(now)
         self._place(now)
         if self._reside(now):  # requests may begin as soon as the routes are complete
             self._place(now)
-        self._decide_at = min(self.residency.due, *(slot.due for slot in self.slots))
+        self._decide_at = min(self.residency.due, self._speeds.due, *(s.due for s in self.slots))
 
     def _place(self, now: float) -> None:
         over = [slot for slot in self.slots if len(self.slots) > 1 and slot.exceeds_share]
@@ -332,6 +337,9 @@ class Node:
             self.health.merge(event.finding)
         if isinstance(event, Tick | HealthChanged):
             return
+        if isinstance(event, PassesTimed):
+            self._decided = None if self._speeds.add(event, now) else self._decided
+            return
         self._decided = None
         if isinstance(event, ModelEvent):
             self.residency.take(event, now)
@@ -356,6 +364,8 @@ class Node:
                 self.relapses.restore(saved, counted_at)
                 self.health = HealthTable(me.origin, NEVER, lambda: self._now - self._set_back_s)
                 self.health.on_change = lambda finding: self._out.append(SetHealth(finding))
+            case SpeedsRead(speeds):
+                self._speeds.restore(speeds)
             case NeighbourLost(node):
                 self.perception.lost(node, now)
             case BrokersReached(reached):
@@ -379,7 +389,8 @@ class Node:
                 budget_bytes = self.squeeze.budget(resources, now)
                 pace = self._pace.update(resources.pace, now, is_importing, self._is_planned_slow())
                 pace = self._checked_pace(pace)
-                record = updated(with_resources(me, resources, budget_bytes), pace=pace)
+                record = with_resources(self._speeds.as_calibrated(me), resources, budget_bytes)
+                record = self._speeds.calibrate(updated(record, pace=pace), resources.hardware)
                 self.perception.advertise(record, urgent=pace != me.pace)
             case ClockRead(unix_s):
                 self.perception.clocks.read(unix_s, now)

@@ -19,6 +19,7 @@ from coeld.wire.offer import Offer
 from coeld.wire.records import DeviceRecord, Status
 from coeld.wire.rollout import Versions
 from coeld.wire.status_node import (
+    DeliveryStatus,
     DraftStatus,
     GpuOfferStatus,
     MemberState,
@@ -151,6 +152,7 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
         row_mb_per_s=device.pace.of(device.row_mb_per_s),
         speed_percent=device.pace.percent,
         busy=here and device.pace.busy,
+        delivered=delivered(offer) if here else None,
         relapses=device.relapses.count,
         relapse_cause=device.relapses.cause,
         untested=device.relapses.untested,
@@ -194,6 +196,14 @@ def _member(offer: Offer, incarnation: int, status: Status, suspicions: int = 0)
         engine=here and device.data_port > 0,
         versions=_versions(model.versions) if here else None,
     )
+
+
+def delivered(offer: Offer) -> DeliveryStatus | None:
+    found = offer.model.delivery
+    if found is None or not (any(found.percents) or found.is_on_trial):
+        return None
+    decode, prefill = found.percents
+    return DeliveryStatus(decode or None, prefill or None, found.is_on_trial)
 
 
 def api_url(device: DeviceRecord) -> str | None:

@@ -23,6 +23,7 @@ from coeld.sizing.context import SpillFault
 from coeld.sizing.facts import FULL_PACE, UNSHARED, CoreShare, GpuOffer, Pace
 from coeld.sizing.lot_sets import MODEL_LOTS_MAX
 from coeld.sizing.readings import NO_READINGS, Readings
+from coeld.wire.delivery import Delivery
 from coeld.wire.demand import COUNTER_MAX as COUNTER_MAX
 from coeld.wire.demand import (
     MODELS_MAX,
@@ -176,6 +177,7 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     """It has been coordinating so many requests at once; see coeld.swarm.deployment.bursts."""
     is_burst_replica: bool = False
     """It has no part in the layout, and answers alone during a burst once it serves all lots."""
+    delivery: Delivery | None = None
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""
@@ -188,6 +190,7 @@ class ModelRecord(Struct, frozen=True, array_like=True):
             self.miss_exponent,
             self.period is None,
             self.workload,
+            self.delivery,
         )
 
     def supply(self) -> tuple[object, ...]:

@@ -5,7 +5,7 @@ from typing import Literal
 from msgspec import Struct
 
 from coeld.ids import NodeId
-from coeld.wire.status_node import WorkloadStatus
+from coeld.wire.status_node import DeliveryStatus, WorkloadStatus
 
 
 class OfferStatus(Struct, kw_only=True):
@@ -28,6 +28,8 @@ class OfferStatus(Struct, kw_only=True):
     speed_percent: int = 100
     busy: bool = False
     """These two are its `Pace` now, which may differ from that in the round."""
+    delivered: DeliveryStatus | None = None
+    """Its real passes show this now."""
 
 
 class BidStatus(Struct, kw_only=True):
@@ -88,3 +90,7 @@ class AuctionStatus(Struct, kw_only=True):
     owners: list[OwnerStatus]
     round_due: bool = False
     """Another round is about to replace the winner."""
+    predicted_tokens_per_s: float | None = None
+    measured_tokens_per_s: float | None = None
+    """The present offers predict the first for a lone request with a short context. The last lone
+    answer had the second, apart from drafts."""

@@ -42,6 +42,14 @@ class RolloutStatus(Struct):
     """This is the name of a `RolloutProgress`, in lower case."""
 
 
+class DeliveryStatus(Struct):
+    """`Delivery` explains the fields. The percentages are None until they have been measured."""
+
+    decode_percent: int | None
+    prefill_percent: int | None
+    is_on_trial: bool
+
+
 class MemberStatus(Struct, kw_only=True):
     """Describes one device. `DeviceRecord` and `ModelRecord` explain the fields that they share."""
 
@@ -54,6 +62,8 @@ class MemberStatus(Struct, kw_only=True):
     speed_percent: int = 100
     busy: bool = False
     """These two are its `Pace`, which the speeds include."""
+    delivered: DeliveryStatus | None = None
+    """The speeds include this too."""
     relapses: int = 0
     relapse_cause: str = ""
     untested: bool = False

@@ -134,9 +134,8 @@ class EngineClient:
         speeds = kernels.speeds(routed, formats.pop() if len(formats) == 1 else "")
         offers = (slot.gpu.offer(*speeds) for slot in self.slots if slot.gpu.state == "active")
         gpu, pong = next(offers, None), self._pong
-        return Speeds(
-            *speeds, kernels.cut_us, kernels.clock_mhz, gpu, pong.threads, pong.work_factor
-        )
+        present = gpu, pong.threads, pong.work_factor, kernels.hardware
+        return Speeds(*speeds, kernels.cut_us, kernels.clock_mhz, *present)
 
     @property
     def worker_bytes(self) -> int:

@@ -44,6 +44,7 @@ STATE_FILES: Final = {
     "calibration.json": REBUILT,
     "calibration-kernels.json": REBUILT,
     "scrub.json": REBUILT,
+    "speeds.json": REBUILT,
     "threads.json": REBUILT,
 }
 """Gives the advice for each state file that is damaged beyond repair. Files that are not listed are

@@ -9,7 +9,7 @@ import ctypes
 import threading
 import time
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Final
 
@@ -62,6 +62,8 @@ class Runner:
         self.passes = 0
         """Counts the passes that have begun."""
         self.speed = WorkSpeed()
+        self.on_timed: Callable[[int, int], None] = lambda _decode, _prefill: None
+        """This gets the fields of `PassesTimed`."""
         self.gpu = structs.GpuHooks()
         cosine, sine = (table.ctypes.data for table in self._rope_tables)
         step = STEP_FLOAT32 if manifest.kv_bits == 32 else STEP

@@ -1,8 +1,12 @@
-"""Compares the time that experts take in real decode passes with the best time for the same work.
+"""Measures how fast this device computes real passes.
 
-That finds a slow processor whatever the cause: a hidden clock limit, a hypervisor, or cpulimit. The
-timed loops wait for no peer or disk, and do not depend on the context. Samples in which threads
-waited for a CPU are dropped, because only coeld.host.cpu.contention can tell whose load it was.
+A pass's time leaves out all-reduces and attention to the KV cache, so it depends on neither the
+network nor the context. Samples in which threads waited for a CPU are dropped, because only
+coeld.host.cpu.contention can tell whose load it was.
+
+Each sample counts once. If the speed has suddenly halved, as under a hidden clock limit, that is a
+slowdown: it sets `factor`, which becomes the device's `Pace`. All other samples make up the usual
+speed, and are reported to the node, which offers their median (coeld.swarm.delivered).
 """
 
 import math
@@ -12,14 +16,20 @@ from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from functools import lru_cache
-from statistics import median
-from typing import Final
+from statistics import median, median_high
+from typing import Final, NamedTuple
 
+from coeld.engine.model.native import structs
 from coeld.host.cpu.contention import ThreadTimes, runnable_between, thread_times
+from coeld.sizing.facts import ModelDemand
+from coeld.sizing.sections import layer_work_ns, row_bytes, row_multiply_adds
 
 SAMPLE_NS: Final = 250_000_000
 SAMPLES: Final = 3
 """The median of this many samples counts."""
+USUAL_SAMPLES: Final = 600
+"""The usual speed is the median of this many samples, which span as much work as the node's."""
+REPORT_NS: Final = SAMPLES * SAMPLE_NS
 UNCONTENDED_SHARE: Final = 0.8
 SLOW_BELOW: Final = 0.5
 RECOVERED_FROM: Final = 0.7
@@ -27,16 +37,56 @@ RECOVERED_FROM: Final = 0.7
 STALE_S: Final = 120.0
 """A slow device that gets no work for this long is measured against its calibration."""
 KINDS_MAX: Final = 32
+WORK_MIN: Final = 8_000_000
+"""A row with fewer bytes or multiply-adds measures the caches and the calls, not the kernels."""
+PROMPT_ROWS_MIN: Final = 64
+EXPERT_ROWS_MIN: Final = 8
+"""With fewer rows in a pass or for each expert, a prompt waits for memory, not for arithmetic."""
+
+
+class TimedPass(NamedTuple):
+    work: float
+    """This counts the bytes of weights for one row, and multiply-adds for several."""
+    took_ns: int
+    shows_decode: bool = False
+    shows_prefill: bool = False
+    """The work over the time is the device's speed in that phase. Other passes, such as a batch of
+    several answers, are only compared with their like."""
+
+
+class PassMeter:
+    """Counts the work of one rank's passes, in the terms of the cost model."""
+
+    def __init__(self, demand: ModelDemand, layers: range, ranks: int) -> None:
+        self._layers = len(layers)
+        self._one_row = row_bytes(demand, layers)
+        self._many_rows = row_multiply_adds(demand, layers, ranks)
+        self._prompt_rows = max(PROMPT_ROWS_MIN, EXPERT_ROWS_MIN * demand.experts // demand.used)
+
+    def timed(
+        self, args: structs.Pass, rows: int, is_decode: bool, busy_ns: int, cut_us: int
+    ) -> TimedPass | None:
+        """Return None for a short prompt. `busy_ns` is the pass's time outside all-reduces."""
+        if not is_decode and rows < self._prompt_rows:
+            return None
+        each = self._one_row if rows == 1 else self._many_rows
+        mixers = each.mixers * args.own_shards / max(1, args.shards_seen)
+        work = rows * (each.fixed + mixers) + args.neuron_rows * each.neuron
+        weights_ns = max(1, busy_ns - args.context_ns)
+        took_ns = weights_ns - min(weights_ns // 2, self._layers * layer_work_ns(cut_us))
+        is_large = work >= rows * WORK_MIN
+        return TimedPass(work, took_ns, is_large and rows == 1, is_large and not is_decode)
 
 
 @dataclass
 class WorkHistory:
-    """Holds the samples of one kind of pass, in neurons per nanosecond."""
+    """Holds the samples of one kind of pass, in work per microsecond."""
 
-    best: float = 0.0
+    usual: deque[float] = field(default_factory=lambda: deque(maxlen=USUAL_SAMPLES))
     recent: deque[float] = field(default_factory=lambda: deque(maxlen=SAMPLES))
-    neurons: int = 0
+    work: float = 0.0
     took_ns: int = 0
+    unreported_ns: int = 0
     began: ThreadTimes | None = None
 
 
@@ -51,7 +101,9 @@ class WorkSpeed:
         self._clock, self._times = clock, times
         self._history = lru_cache(KINDS_MAX)(lambda _kind: WorkHistory())
         self.factor = 1.0
-        """This is the present speed over the best, or 1 unless it is clearly lower."""
+        """This is the present speed over the usual one, or 1 unless it is clearly lower."""
+        self.cut_us = 0
+        """The calibration sets this; see `Kernels`."""
         self._sampled_s = -math.inf
 
     @property
@@ -65,26 +117,39 @@ class WorkSpeed:
         if factor and self.factor < 1 and cpu_share >= UNCONTENDED_SHARE:
             self._adopt(factor)
 
-    def add(self, kind: Hashable, neurons: int, took_ns: int) -> None:
-        """Add a pass. Only passes of the same `kind` are compared."""
+    def add(self, kind: Hashable, work: float, took_ns: int) -> float | None:
+        """Add a pass. Return a speed when one is due to be reported. Only passes of the same `kind`
+        are compared."""
         history = self._history(kind)
-        if history.began is None:
-            history.began, history.neurons, history.took_ns = self._times(), 0, 0
-            return
-        history.neurons += neurons
+        if history.began is None:  # the first pass of a kind may have cold weights
+            history.began = self._times()
+            return None
+        history.work += work
         history.took_ns += took_ns
-        if history.took_ns >= SAMPLE_NS:
-            began, history.began = history.began, None
-            if runnable_between(began, self._times()).share >= UNCONTENDED_SHARE:
-                self._compare(history)
+        if history.took_ns < SAMPLE_NS:
+            return None
+        speed, sample_ns = 1000 * history.work / history.took_ns, history.took_ns
+        began, history.began, history.work, history.took_ns = history.began, self._times(), 0, 0
+        if runnable_between(began, history.began).share < UNCONTENDED_SHARE:
+            return None
+        self._compare(history, speed)
+        if self.factor < 1:
+            return None
+        history.usual.append(speed)
+        history.unreported_ns += sample_ns
+        if history.unreported_ns < REPORT_NS:
+            return None
+        history.unreported_ns = 0
+        return median(history.recent)
 
-    def _compare(self, history: WorkHistory) -> None:
-        history.recent.append(history.neurons / history.took_ns)
+    def _compare(self, history: WorkHistory, speed: float) -> None:
+        history.recent.append(speed)
         if len(history.recent) < SAMPLES:
             return
-        speed = median(history.recent)
-        history.best = max(speed, history.best or speed / self.factor)
-        self._adopt(max(speed, history.recent[-1]) / history.best)
+        recent = median(history.recent)
+        if not history.usual:  # this kind began during a slowdown
+            history.usual.append(recent / self.factor)
+        self._adopt(max(recent, speed) / median_high(history.usual))
 
     def _adopt(self, factor: float) -> None:
         is_slow = factor < (RECOVERED_FROM if self.factor < 1 else SLOW_BELOW)

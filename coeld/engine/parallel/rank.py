@@ -46,6 +46,7 @@ from coeld.engine.model.offload.offloader import Offloader
 from coeld.engine.model.progress import PROGRESS
 from coeld.engine.model.runner import Runner
 from coeld.engine.model.work_log import WORK_LOG
+from coeld.engine.model.work_speed import PassMeter
 from coeld.engine.parallel.kv_copies.fetcher import Fetcher, PageFetch
 from coeld.engine.parallel.kv_copies.restore import Restorer
 from coeld.engine.parallel.mesh import Mesh
@@ -118,6 +119,7 @@ class Rank:
         self._tail = range(self._front.stop, layers.stop)
         """Only tokens with outputs pass these layers (coeld.store.tail)."""
         self._built_for = self._conditions()
+        self._meter = PassMeter(local.offloader.demand, layers, len(mesh.held) if mesh else 1)
         self._head: _HeadRank | None = None
 
     def _conditions(self) -> object:
@@ -266,20 +268,35 @@ class Rank:
         inputs = self._inputs(batch, hidden, described)
         paging = self._local.offloader.paging if held.on_disk & self._lots else _all_resident
         is_decode = sum(each.outputs for each in segments) == rows and not batch.unscored
+        began_ns = time.monotonic_ns()
         with paging(rows if is_decode else 0) as pager:
             args.pager = pager
             out = (self._run_halves if split else self._run_layers)(self._front, inputs, args)
             if self._tail and inputs.output_rows:
                 out = self._run_layers(self._tail, inputs.outputs(out), args)
+        busy_ns = time.monotonic_ns() - began_ns
         if self._mesh:
             took = self._mesh.end()
+            busy_ns = 1000 * took.busy_us
             if batch.trial is not None:
                 waits.record(rows, batch.trial, took)
-        if is_decode and args.timed_neurons and not pager and len(PROGRESS.steps) <= 1:
-            kind = self._lots, held.requantized, rows, self._mesh is None, self.used_gpu
-            runner.speed.add((runner.manifest.hash, *kind), args.timed_neurons, args.timed_ns)
+        is_pruned = any(each.pruning for each in segments) and not is_decode
+        if not (pager or is_pruned) and len(PROGRESS.steps) <= 1:
+            self._time(args, rows, is_decode, busy_ns)
         self._unsealed = segments
         return out
+
+    def _time(self, args: structs.Pass, rows: int, is_decode: bool, busy_ns: int) -> None:
+        """Add a pass to this device's measured speed."""
+        runner = self._local.runner
+        if not (timed := self._meter.timed(args, rows, is_decode, busy_ns, runner.speed.cut_us)):
+            return
+        on_cpu = runner.gpu.calls == self._gpu_calls
+        size = is_decode, rows if is_decode else rows.bit_length()
+        kind = runner.manifest.hash, self._lots, self._requantized, size, self._mesh is None, on_cpu
+        if speed := runner.speed.add(kind, timed.work, timed.took_ns):
+            mb_per_s = round(speed) if on_cpu else 0
+            runner.on_timed(mb_per_s * timed.shows_decode, mb_per_s * timed.shows_prefill)
 
     def _run_layers(self, layers: range, inputs: PassInputs, args: structs.Pass) -> Rows:
         runner, segments = self._local.runner, inputs.segments
@@ -300,13 +317,19 @@ class Rank:
     def _run_halves(self, layers: range, inputs: PassInputs, args: structs.Pass) -> Rows:
         assert self._mesh is not None
         channels, parts = self._mesh.channels, inputs.halves()
+        counted: list[structs.Pass] = []
 
         def run(index: int) -> Rows:
             own = structs.Pass.from_buffer_copy(args)
             own.group = channels[index].address
-            return self._run_layers(layers, parts[index], own)
+            out = self._run_layers(layers, parts[index], own)
+            counted.append(own)
+            return out
 
         first, second = interleaved(channels, run, self._local.runner.shape.streams is not None)
+        args.neuron_rows = sum(each.neuron_rows for each in counted)
+        args.context_ns = sum(each.context_ns for each in counted)
+        args.own_shards, args.shards_seen = counted[0].own_shards, counted[0].shards_seen
         if self._last and not parts[0].segments[0].outputs:
             return second  # the first returns a row that nobody wants
         return np.vstack([first, second])

@@ -61,6 +61,7 @@ from coeld.wire.ipc.node import (
     KeepWaiting,
     LoadLots,
     OpenFailed,
+    PassesTimed,
     ProtectionChanged,
     PruningChanged,
     RequestsCounted,
@@ -282,6 +283,7 @@ class EngineSlot:
         self._reported_backend = None
         model.draft_head.on_missing = self._loader.request_draft_head
         model.runner.speed = services.calibration.work_speed
+        model.runner.on_timed = lambda *speeds: self._send(PassesTimed(*speeds, slot=self._index))
         model.configure(self._options, lambda: services.calibration.kernels)
         self._report_backend(model)
         self.jobs.model = self._loader.model = model

@@ -1,16 +1,17 @@
 """Reads the processor's temperature, and how far its clock is throttled.
 
 The kernel's cooling and a governor's limits appear as cpufreq's `scaling_max_freq`, per policy.
-An x86 processor that slows itself down counts that in `thermal_throttle`, and its present clock is
-then what it may run at. A Raspberry Pi's firmware throttles without telling cpufreq, so its effect
-is estimated from the temperature and from the under-voltage alarm of the sensor `rpi_volt`. Kernels
-before 2025 also have `get_throttled` (bits 0 to 3: under-voltage, clock capped, throttled, soft
-temperature limit). Sources: kernel.org, admin-guide/pm/cpufreq.rst,
+An x86 processor that slows itself down adds up that time in `thermal_throttle`. It does not tell
+its clock, so real passes show the effect. A Raspberry Pi's firmware throttles without telling
+cpufreq, so its effect is estimated from the temperature and from the under-voltage alarm of the
+sensor `rpi_volt`. Kernels before 2025 also have `get_throttled` (bits 0 to 3: under-voltage, clock
+capped, throttled, soft temperature limit). Sources: kernel.org, admin-guide/pm/cpufreq.rst,
 driver-api/thermal/sysfs-api.rst and hwmon/raspberrypi-hwmon.rst; raspberrypi.com, frequency
 management and thermal control.
 """
 
 import re
+import time
 from dataclasses import dataclass
 from os.path import basename, dirname
 from pathlib import Path
@@ -31,6 +32,10 @@ PI_HOTTEST_CELSIUS: Final = 85
 PI_HOTTEST_PACE: Final = 0.6
 """The clock falls progressively until PI_HOTTEST_CELSIUS, to about this share of the full one."""
 PI_UNDER_VOLTAGE_PACE: Final = 0.5
+THROTTLED_SHARE_MIN: Final = 0.1
+THROTTLED_MS_MIN: Final = 200
+"""An x86 processor is too hot if it was throttled for this part of the time between two readings,
+and for at least this long. Shorter spikes occur at any temperature."""
 UNREAD: Final = -1 << 30
 SANE_MC: Final = (-50_000, 200_000)
 """Bounds a plausible reading in millidegrees, since unconnected sensors report arbitrary values."""
@@ -63,14 +68,13 @@ class HeatSensor:
 
     def __init__(self, root: Path = ROOT) -> None:
         self._root = root
-        self._throttled = _throttle_count(root)
+        self._throttled_ms, self._read_s = _throttled_ms(root), time.monotonic()
         self._little = little_cpus(root)
         model = text(root / "sys/firmware/devicetree/base/model")  # a container hides it
         self._is_pi = model.startswith("Raspberry Pi") or bool(_pi_voltage_sensors(root))
 
     def read(self) -> Heat:
-        before = self._throttled
-        self._throttled = _throttle_count(self._root)
+        has_throttled = self._has_throttled()
         complaints = pi_throttle_reasons(self._root)
         celsius, where, limit = _hottest(self._root)
         allowed, full = self._mean_mhz("scaling_max_freq"), self._mean_mhz("cpuinfo_max_freq")
@@ -80,12 +84,18 @@ class HeatSensor:
             pace = min(pace, _pi_pace(celsius or 0))
         # Other machines may pass a limit without any effect, so their clock has to confirm it.
         is_hot = bool(celsius and limit and celsius >= limit) and (self._is_pi or allowed < full)
-        has_throttled = self._throttled > before
-        if complaints or has_throttled:
+        if complaints:
             allowed = min(allowed, self._mean_mhz("scaling_cur_freq"))
         if is_hot or has_throttled:
             complaints += (TOO_HOT,)
         return Heat(celsius, where, limit, allowed, full, complaints, pace)
+
+    def _has_throttled(self) -> bool:
+        before_ms, before_s = self._throttled_ms, self._read_s
+        self._throttled_ms, self._read_s = _throttled_ms(self._root), time.monotonic()
+        grown_ms = (ms - before_ms.get(file, ms) for file, ms in self._throttled_ms.items())
+        least_ms = max(THROTTLED_MS_MIN, THROTTLED_SHARE_MIN * 1000 * (self._read_s - before_s))
+        return max(grown_ms, default=0) >= least_ms
 
     def _mean_mhz(self, file: str) -> int:
         """Leaves out little cores, which coeld does not use, and cores that are switched off."""
@@ -125,9 +135,10 @@ def _pi_pace(celsius: int) -> float:
     return 1 - (1 - PI_HOTTEST_PACE) * min(1, max(0, progress))
 
 
-def _throttle_count(root: Path) -> int:
-    """Counts how often the cores and the package of an x86 processor have throttled themselves."""
-    return sum(map(number, matching(root, f"{CPU}/cpu[0-9]*/thermal_throttle/*_throttle_count")))
+def _throttled_ms(root: Path) -> dict[str, int]:
+    """Return for how long each core and package of an x86 processor has throttled itself."""
+    files = matching(root, f"{CPU}/cpu[0-9]*/thermal_throttle/*_throttle_total_time_ms")
+    return {file: number(file) for file in files}
 
 
 def _hottest(root: Path) -> tuple[int | None, str, int | None]:

@@ -351,7 +351,8 @@ class Auction:
     def _event(self, swarm: Swarm) -> str:
         """Describe the triggers for the log, the oldest first."""
         oldest_first = sorted(self._trigger_since, key=lambda each: self._trigger_since[each])
-        return ", ".join(each.describe(swarm) for each in oldest_first)[:EVENT_CHARS_MAX]
+        named = (self._drift.cause if each is DRIFT else each for each in oldest_first)
+        return ", ".join(each.describe(swarm) for each in named)[:EVENT_CHARS_MAX]
 
     def _must_carry(self, swarm: Swarm, layout: Layout) -> bool:
         """Keep each layout in exactly one record, which is the bidder's at first.

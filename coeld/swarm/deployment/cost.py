@@ -43,7 +43,7 @@ from coeld.sizing.facts import (
     DRAFT_VOCABULARY_MIN,
     SCORE_PERCENT,
 )
-from coeld.sizing.sections import Section, sections
+from coeld.sizing.sections import SUM_VALUE_COST, Section, layer_work_ns, sections
 from coeld.swarm.deployment.balance import ExpertChoice, balanced_ns, busiest_ns
 from coeld.swarm.deployment.fleet import Fleet
 from coeld.swarm.deployment.network_cost import (
@@ -55,16 +55,11 @@ from coeld.swarm.deployment.network_cost import (
 )
 from coeld.wire.layout import StageBlocks, leader, ranks
 
-LAYER_PERCENT: Final = 10
-"""A layer's small operators take this part of `Device.cut_us`, which also runs on cold caches."""
 PIPELINE_PERCENT: Final = 117
 """A stage's prefill takes longer in a pipeline: its chunks are smaller, and their times vary with
 the context."""
 CANDIDATES_BYTES: Final = 40 * 8
 """With a top-k of 40, a rank sends this much for its largest logits and their indices."""
-SUM_VALUE_COST: Final = 1200
-"""In prefill, one value of an all-reduce costs as much as this many multiply-adds: packing,
-encrypting, adding and the next norm."""
 SCATTERED_ROWS_MIN: Final = 16
 """From this many rows on, the kernels treat a batch as a prompt (PROMPT_MIN in tiles.h)."""
 HIDING_PERCENT: Final = 33
@@ -97,11 +92,6 @@ class BatchTime(NamedTuple):
     """One batch takes this long through all stages."""
     interval_ns: int
     """The next batch finishes this much later: the time of the busiest device or link."""
-
-
-def layer_work_ns(cut_us: int) -> int:
-    """Return the fixed work of one layer, which does not depend on the size of its weights."""
-    return cut_us * 1000 * LAYER_PERCENT // 100
 
 
 def miss_permille(fleet: Fleet, resident_permille: int, rows: int = 1) -> int:

@@ -1,12 +1,14 @@
 """Detects that new measurements or another workload allow a much better layout. Pure."""
 
+import math
 from collections.abc import Sequence
 from typing import Final
 
-from coeld.swarm.deployment.fleet import Fleet, fleet_of
+from coeld.ids import NodeId
+from coeld.swarm.deployment.fleet import EQUAL_WITHIN, Fleet, fleet_of
 from coeld.swarm.deployment.planner import plan, price_ns
 from coeld.swarm.deployment.slow_holders import changed_works, left_out
-from coeld.swarm.deployment.triggers import DRIFT_GAIN_PERCENT, DRIFT_S, GRACE_S
+from coeld.swarm.deployment.triggers import DRIFT, DRIFT_GAIN_PERCENT, DRIFT_S, GRACE_S, Trigger
 from coeld.swarm.snapshot import Swarm
 from coeld.wire.layout import Layout, ranks, stages
 from coeld.wire.offer import Offer
@@ -17,13 +19,16 @@ SEARCH_INTERVAL_S: Final = 10.0
 SEARCHERS_MAX: Final = 8
 """Only so many of the fastest participants search: one suffices to open a round."""
 SLOWED_GAIN_PERCENT: Final = 10
-"""This replaces DRIFT_GAIN_PERCENT after a holder's lasting slowdown, which is no noise."""
+"""This replaces DRIFT_GAIN_PERCENT after a holder's lasting slowdown, or once real passes show
+that the devices differ from what the layout was planned for. Neither is noise."""
 
 
 class DriftDetector:
     def __init__(self) -> None:
         self.delay_s: float | None = None
         """The gain must last this long to open a round. It is None while there is no gain."""
+        self.cause = DRIFT
+        """This names the correction that the gain comes from, if there is one."""
         self.due = NEVER
         """`update` must be called at this time, even if no record changes."""
         self._layout: Layout | None = None
@@ -59,6 +64,7 @@ class DriftDetector:
             self._next_search_at = now + SEARCH_INTERVAL_S
             can_compare = wider.devices.keys() >= layout.holders
             self.delay_s = _delay_s(swarm, fleet, wider, layout) if can_compare else None
+            self.cause = _cause(swarm, wider, layout)
 
 
 def _delay_s(swarm: Swarm, bidding: Fleet, fleet: Fleet, layout: Layout) -> float | None:
@@ -72,12 +78,38 @@ def _delay_s(swarm: Swarm, bidding: Fleet, fleet: Fleet, layout: Layout) -> floa
         present_ns = min(present_ns, price_ns(fleet, layout, slow))
     changed = layout.holders.intersection(changed_works(swarm, layout))
     is_slowed = any(fleet.devices[node].pace.lasting for node in changed)
-    gain_percent = SLOWED_GAIN_PERCENT if is_slowed else DRIFT_GAIN_PERCENT
+    corrections = _corrections(swarm, fleet, layout).values()
+    is_uneven = max(corrections, default=1) > EQUAL_WITHIN * min(corrections, default=1)
+    gain_percent = SLOWED_GAIN_PERCENT if is_slowed or is_uneven else DRIFT_GAIN_PERCENT
     much_cheaper = best.price_ns < present_ns * (100 - gain_percent) // 100
     restores_weights = _is_degraded(layout) and not _is_degraded(best)
     if not (much_cheaper or restores_weights):
         return None
     return GRACE_S if _is_degraded(layout) or _has_slow_group(fleet, layout) else DRIFT_S
+
+
+def _corrections(swarm: Swarm, fleet: Fleet, layout: Layout) -> dict[NodeId, float]:
+    """Return the present speed over the planned one, apart from the `Pace`, of each participant
+    that has been measured or is on trial."""
+    return {
+        each.device: device.work * each.pace_percent / (each.work * device.pace.percent)
+        for each in layout.participants
+        if (device := fleet.devices.get(each.device))
+        and (delivery := swarm.records[each.device].model.delivery)
+        and (delivery.decode_percent or delivery.is_on_trial)
+    }
+
+
+def _cause(swarm: Swarm, fleet: Fleet, layout: Layout) -> Trigger:
+    """Name the device whose speed is furthest from the planned one, if any is far from it."""
+    distances = {n: abs(math.log(each)) for n, each in _corrections(swarm, fleet, layout).items()}
+    node = max(distances, key=distances.__getitem__, default=None)
+    delivery = node and swarm.records[node].model.delivery
+    if not (node and delivery) or distances[node] <= math.log(EQUAL_WITHIN):
+        return DRIFT
+    if delivery.is_on_trial:
+        return Trigger("{} gets another chance", node)
+    return Trigger(f"{{}} decodes at {delivery.decode_percent} % of its calibrated speed", node)
 
 
 def _is_degraded(layout: Layout) -> bool:

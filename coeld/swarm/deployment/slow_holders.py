@@ -1,24 +1,43 @@
 """Adapts a layout to holders that have slowed down, without moving weights. Pure."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from coeld.ids import NodeId
 from coeld.sizing.shares import WORK_MAX
 from coeld.swarm.deployment.cost import CostModel
-from coeld.swarm.deployment.fleet import fleet_of
+from coeld.swarm.deployment.fleet import EQUAL_WITHIN, fleet_of
 from coeld.swarm.deployment.price import Pricing
 from coeld.swarm.snapshot import Swarm
 from coeld.wire.layout import Layout
 
 
 def changed_works(swarm: Swarm, layout: Layout) -> dict[NodeId, int]:
-    """Return the present `Participant.work` of the devices whose pace is not as planned."""
+    """Return the present `Participant.work` of the devices whose pace is not as planned. If real
+    passes have shown that the holders differ from the plan, return that of all holders."""
+    if corrected := _corrected_works(swarm, layout):
+        return corrected
     found = {}
     for each in layout.participants:
         offer = swarm.records.get(each.device)
         if offer and (percent := offer.device.pace.percent) != each.pace_percent:
             found[each.device] = min(WORK_MAX, max(1, each.work * percent // each.pace_percent))
     return found
+
+
+def _corrected_works(swarm: Swarm, layout: Layout) -> dict[NodeId, int]:
+    offers = [swarm.records[node] for node in sorted(layout.holders) if node in swarm.records]
+    if not any(each.model.delivery and each.model.delivery.decode_percent for each in offers):
+        return {}
+    planned = {each.device: each.work for each in layout.participants}
+
+    def is_uneven(works: Mapping[NodeId, int]) -> bool:
+        changes = [work / planned[node] for node, work in works.items()]
+        return max(changes) > EQUAL_WITHIN * min(changes)
+
+    if not is_uneven({each.origin: each.device.kernel_mb_per_s for each in offers}):
+        return {}  # which is usual, and saves building the fleet
+    works = {node: each.work for node, each in fleet_of(swarm.demand, offers).devices.items()}
+    return works if is_uneven(works) else {}
 
 
 def left_out(swarm: Swarm, layout: Layout, absent: Collection[NodeId] = ()) -> frozenset[NodeId]:

@@ -1,4 +1,7 @@
-"""Keeps the swarm's latest measured decode speed, and how far predictions miss it. Pure."""
+"""Keeps the swarm's latest measured decode speed, and how far predictions miss it. Pure.
+
+Both are only displayed.
+"""
 
 from collections import deque
 from statistics import median_low
@@ -10,7 +13,7 @@ from coeld.wire.demand import COUNTER_MAX
 from coeld.wire.workload import MeasuredDecode
 
 ANSWERS: Final = 5
-"""Predictions are corrected by the median of this many answers."""
+"""Predictions are compared with the median of this many answers."""
 BAND: Final = 0.93, 1.07
 """Smaller changes are not gossiped."""
 

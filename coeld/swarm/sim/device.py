@@ -7,6 +7,7 @@ from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand, Resources
 from coeld.sizing.lot_sets import LotForm, LotSet
 from coeld.swarm.node import Node
+from coeld.wire.delivery import LearnedSpeeds
 from coeld.wire.routes import RouteTable
 
 SLOW_FACTOR = 100
@@ -90,6 +91,10 @@ class SimDevice:
     """Its clock advances so many seconds per second."""
     ahead_s: float = 0.0
     """Its clock showed this at time 0."""
+    true_speed: float = 1.0
+    """It computes at this part of its calibrated speeds. Only `World.work` shows that."""
+    saved_speeds: LearnedSpeeds | None = None
+    """Its disk has these."""
     stalls: SimStalls | None = None
     resumes_at: float = 0.0
     """It is suspended until this time."""

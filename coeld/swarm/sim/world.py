@@ -30,12 +30,14 @@ from coeld.swarm.events import (
     NeighbourLost,
     Publish,
     ResourcesSampled,
+    SaveSpeeds,
     Send,
+    SpeedsRead,
     Tick,
 )
 from coeld.swarm.node import Node, NodeConfig
 from coeld.swarm.sim.device import SimDevice, SimNetwork, SimStalls, Spec
-from coeld.wire.ipc.node import DropLots, LoadLots, LotsLoaded, SetRoutes
+from coeld.wire.ipc.node import DropLots, LoadLots, LotsLoaded, PassesTimed, SetRoutes
 from coeld.wire.messages import Delta, Message, encode
 from coeld.wire.records import LINKS_MAX, MeasuredLink
 
@@ -106,6 +108,8 @@ class World:
             self._listen(device.id, other)
         for listener in list(self._listeners[device.id]):  # their shells come back to its broker
             self.after(LINK_S, self._listen, device.id, listener)
+        if device.saved_speeds:
+            self.feed(device, SpeedsRead(device.saved_speeds))
         self.feed(device, ResourcesSampled(device.spec.resources()))
         if device.spec.engine:
             self.after(ENGINE_S, self.start_engine, device, device.life)
@@ -126,6 +130,16 @@ class World:
         if device.node is not None and device.life == life:
             device.engine, device.demand = life, self.demand
             self.feed(device, EngineStarted(self.demand, f"{device.id}.local", 9000))
+
+    def work(self, device: SimDevice, noise: float = 0.0) -> None:
+        """Report one sample of a device's true speeds, as its engine does about once a second
+        while it computes. Each speed is off by up to the share `noise`."""
+        found = device.spec.resources()
+        decode, prefill = (
+            round(speed * device.true_speed * self.rng.uniform(1 - noise, 1 + noise))
+            for speed in (found.kernel_mb_per_s, found.row_mb_per_s)
+        )
+        self.feed(device, PassesTimed(decode, prefill))
 
     def crash(self, device: SimDevice, noticed: bool = True) -> None:
         """Kill everything on a device. If `noticed`, its links are reset; otherwise it goes
@@ -234,6 +248,8 @@ class World:
                 self.after(LINK_S, self._listen, device.id, node)
             case Disconnect(node):
                 self._listeners[node].pop(device.id, None)
+            case SaveSpeeds(speeds):
+                device.saved_speeds = speeds
             case LoadLots():
                 self._load(device, effect)
             case DropLots(lots) if device.demand:

@@ -194,7 +194,6 @@ def run(arguments: argparse.Namespace) -> int:
             usage,
             miss_exponent=routes.miss_exponent,
             summary=summary,
-            decode_time_percent=routes.decode_time_percent or 100,
         )
     if arguments.users:
         usage = replace(usage, summary=usage.summary._replace(users=arguments.users))

@@ -7,7 +7,7 @@ from typing import Final
 from coeld.host.units import duration_text
 from coeld.ids import NodeId
 from coeld.ui.render.columns import shortened, table, wrapped
-from coeld.ui.render.pace import pace_text
+from coeld.ui.render.pace import delivered_text, pace_text
 from coeld.ui.render.swarm_summary import rounded_rtt, workload_text
 from coeld.wire.status_auction import (
     AuctionStatus,
@@ -74,6 +74,13 @@ def _offers(status: AuctionStatus, name: Namer) -> Iterator[str]:
     for offer in status.offers[:shown]:
         if text := pace_text(offer):
             yield from wrapped(f"{name(offer.node)} is now {text}.")
+        if text := delivered_text(name(offer.node), offer.delivered):
+            yield from wrapped(text)
+    if status.measured_tokens_per_s and status.predicted_tokens_per_s:
+        yield from wrapped(
+            f"Decode now: {status.measured_tokens_per_s:.1f} tok/s measured, "
+            f"{status.predicted_tokens_per_s:.1f} tok/s predicted for a short context."
+        )
 
 
 def _prefill_text(gmac_per_s: float) -> str:

@@ -19,7 +19,7 @@ from coeld.diagnosis.devices import (
 )
 from coeld.host.units import duration_text
 from coeld.ui.render.columns import COLUMNS, GAP, padded, shortened, wrapped
-from coeld.ui.render.pace import pace_text
+from coeld.ui.render.pace import delivered_text, pace_text
 from coeld.ui.render.readings import readings_lines
 from coeld.ui.render.swarm_summary import workload_text
 from coeld.ui.render.word_wrap import width
@@ -66,9 +66,10 @@ def _models(status: DaemonStatus) -> Iterator[str]:
     if model:
         facts = []
         token = engine.token
-        if token and (token_us := token.measured_us or token.predicted_us):
-            how = "measured" if token.measured_us else "predicted"
-            facts.append(f"{1e6 / token_us:.1f} tok/s {how}")
+        if token and token.measured_us:
+            facts.append(f"{1e6 / token.measured_us:.1f} tok/s measured")
+        if token and token.predicted_us:
+            facts.append(f"{1e6 / token.predicted_us:.1f} tok/s predicted")
         if engine.context_tokens:
             facts.append(f"context {engine.context_tokens:,} tokens")
         if engine.stats and engine.stats.kv_bits:
@@ -147,6 +148,8 @@ def _devices(status: DaemonStatus, now: float) -> Iterator[str]:
             is_left_out = member.node in status.node.routes.left_out
             effect = " It is left out, because answers are faster without it." * is_left_out
             yield from _wrapped(f"{names[member.node]} is {text}.{effect}")
+        if text := delivered_text(names[member.node], member.delivered):
+            yield from _wrapped(text)
     for text in readings_lines([(names[one.node], one.readings) for one in running]):
         yield from _wrapped(text)
     if any(one.serving > primary_lots(one, status) for one in running):

@@ -78,6 +78,8 @@ class Kernels(Struct, frozen=True):
     formats: dict[str, Positive] = {}
     """This has `row_mb_per_s` of dense matrices in common tiled formats, with a weight counted as a
     byte. `timings` has 8-bit weights, which x86 without VNNI multiplies much more slowly."""
+    hardware: str = ""
+    """This changes with the processor, the kernels, the threads and the back end."""
 
     def speeds(self, routed: bool, fmt: str = "") -> tuple[int, int]:
         """Return MB/s in decode, and weight bytes × rows per microsecond with many rows, of a model

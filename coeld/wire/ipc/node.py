@@ -73,6 +73,14 @@ class MissRateMeasured(_SlotEvent, frozen=True, tag="misses"):
     """See `Fleet.miss_exponent`."""
 
 
+class PassesTimed(_SlotEvent, frozen=True, tag="passes"):
+    """This device has computed for about a second; see coeld.engine.model.work_speed. The speeds
+    are in the units of `Resources`, and are 0 if these passes do not show them."""
+
+    decode_mb_per_s: int = 0
+    prefill_mb_per_s: int = 0
+
+
 class ProtectionChanged(_SlotEvent, frozen=True, tag="protection"):
     lacks_kv_copies: bool
     spill_fault: SpillFault = ""
@@ -138,6 +146,7 @@ SlotReport = (
     | LotsLoaded
     | LoadFailed
     | MissRateMeasured
+    | PassesTimed
     | ProtectionChanged
     | PruningChanged
     | BackendChanged

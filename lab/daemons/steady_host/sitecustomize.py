@@ -32,11 +32,16 @@ def calibration(module) -> None:
     patch(module.KernelCalibration, remeasure_if_due=lambda *_: None)
 
 
+def passes(module) -> None:
+    """Real passes correct no speed."""
+    patch(module, REPORT_NS=float("inf"))
+
+
 def sensors(module) -> None:
     heat = module.HeatSensor(Path("/dev/null"))  # it finds no sensors there
     patch(module, HeatSensor=lambda _root: heat, read_battery=lambda _root: None)
     patch(module.psutil, cpu_percent=lambda: 0.0)
-    patch(module.Sensors, _pace=lambda *_: module.FULL_PACE)
+    patch(module.Sensors, _pace=lambda *_: module.Pace())
 
 
 def memory(module) -> None:
@@ -55,6 +60,7 @@ def links(module) -> None:
 
 
 PATCHES = {"coeld.engine.serving.bench.calibrate": calibration, "coeld.host.memory": memory}
+PATCHES["coeld.engine.model.work_speed"] = passes
 if "LAB_REAL_SENSORS" not in os.environ:
     PATCHES["coeld.host.sensors"] = sensors
 if "NETLAB_DEVICE" not in os.environ:  # a lab emulates these speeds

@@ -29,7 +29,7 @@ def policy(cpus: range, full_mhz: int, allowed_mhz: int = 0) -> dict[str, str]:
 
 
 def percent(sensors: Sensors, measured_mhz: int) -> int:
-    return sensors.sample(Speeds(100, 100, 100, measured_mhz)).kernel_mb_per_s
+    return sensors.sample(Speeds(100, 100, 100, measured_mhz)).pace.percent
 
 
 def heat_checks(sensors: Sensors) -> list[Check]:

@@ -21,6 +21,7 @@ from coeld.host.address import local_addresses
 from coeld.host.battery import Battery, read_battery, spares
 from coeld.host.cgroups import cpu_cores, memory_limit
 from coeld.host.cpu.clock import HeatSensor, allowed_mhz
+from coeld.host.cpu.topology import largest_cache_bytes
 from coeld.host.disk import read_mb_per_s
 from coeld.host.gpu import PACKAGES, GpuSensor, install_command
 from coeld.host.heap import resident_bytes
@@ -208,15 +209,25 @@ def test_the_kernels_own_limit_is_a_mean_over_the_cores(tmp_path: Path) -> None:
     assert allowed_mhz(tmp_path) == 1600
 
 
-def test_an_x86_processor_is_throttled_while_its_counters_grow(tmp_path: Path) -> None:
-    count = f"{CPU}/cpu0/thermal_throttle/package_throttle_count"
-    tree(tmp_path, {**PI, count: "7\n"})
-    sensor = HeatSensor(tmp_path)
-    assert sensor.read().complaints == ()
-    tree(tmp_path, {count: "9\n"})
-    hot = sensor.read()
-    assert (hot.complaints, hot.clock_mhz) == (("too hot",), 1500)
-    assert sensor.read().complaints == ()
+def test_an_x86_processor_is_too_hot_only_if_it_is_throttled_for_long(tmp_path: Path) -> None:
+    files = [f"{CPU}/cpu{n}/thermal_throttle/package_throttle_total_time_ms" for n in range(8)]
+    tree(tmp_path, PI | dict.fromkeys(files, "7\n"))
+    sensor, found = HeatSensor(tmp_path), []
+    for total_ms in 7, 9, 109, 60_000, 60_000:
+        tree(tmp_path, dict.fromkeys(files, f"{total_ms}\n"))
+        found.append(sensor.read())
+    assert [each.complaints for each in found] == [(), (), (), ("too hot",), ()]
+    assert {each.clock_mhz for each in found} == {2400}, "an idle CPU's clock says nothing"
+
+
+def test_the_largest_caches_of_all_chiplets_add_up(tmp_path: Path) -> None:
+    assert largest_cache_bytes(tmp_path) == 0
+    for cpu in range(4):
+        for level, size, cpus in (2, "1024K", f"{cpu}"), (3, "32768K", ("0-1", "2-3")[cpu // 2]):
+            files = {"level": f"{level}", "size": size, "shared_cpu_list": cpus}
+            folder = f"{CPU}/cpu{cpu}/cache/index{level}"
+            tree(tmp_path, {f"{folder}/{name}": value for name, value in files.items()})
+    assert largest_cache_bytes(tmp_path) == 64 << 20
 
 
 def test_without_zones_hwmon_is_read_and_sensors_that_lie_are_not(tmp_path: Path) -> None:
@@ -236,18 +247,17 @@ def test_without_zones_hwmon_is_read_and_sensors_that_lie_are_not(tmp_path: Path
     assert (heat.celsius, heat.where, heat.limit_celsius) == (48, "k10temp", 70)
 
 
-def test_a_clock_that_is_held_back_lowers_the_speeds_that_are_told(tmp_path: Path) -> None:
+def test_a_clock_that_is_held_back_is_a_slowdown_that_counts_once(tmp_path: Path) -> None:
     tree(tmp_path, {**PI, "proc/meminfo": MEMINFO})
     one = sensors(tmp_path)
     speeds = Speeds(8000, 40_000, 600, 2400)
-    fresh = one.sample(speeds)
-    assert (fresh.kernel_mb_per_s, fresh.row_mb_per_s, fresh.cut_us) == (8000, 40_000, 600)
+    assert one.sample(speeds).pace.percent == 100
     tree(tmp_path, {f"{POLICY}/scaling_max_freq": "1200000\n"})
     fresh = one.sample(speeds)
-    assert (fresh.kernel_mb_per_s, fresh.row_mb_per_s, fresh.cut_us) == (4000, 20_000, 1200)
-    held = one.sample(speeds._replace(clock_mhz=1200))  # it was, when measured
-    assert (held.kernel_mb_per_s, held.cut_us) == (8000, 600)
-    assert one.sample(speeds._replace(clock_mhz=0)).kernel_mb_per_s == 8000
+    assert (fresh.kernel_mb_per_s, fresh.row_mb_per_s, fresh.pace.percent) == (8000, 40_000, 50)
+    assert one.sample(speeds._replace(work_factor=0.45)).pace == (45, False, False)
+    assert one.sample(speeds._replace(clock_mhz=1200)).pace.percent == 100  # as when measured
+    assert one.sample(speeds._replace(clock_mhz=0)).pace.percent == 100
     assert one.status().heat.clock_mhz == 1200
 
 

@@ -259,19 +259,6 @@ def test_the_running_swarm_is_planned_with_what_its_devices_told() -> None:
         swarm_machines(status_of(dead))
 
 
-def test_measured_answers_correct_the_predicted_decode() -> None:
-    demand, machines = shape("Granite-3-1B-A400M").demand(8), read_fleet(f"2x{PI5}")
-    plain, slow = (forecast(demand, machines, Workload(decode_time_percent=n)) for n in (100, 300))
-    assert slow.token_us == pytest.approx(3 * plain.token_us, abs=3)
-    assert [3 * n for n in slow.losses[0][-2:]] == pytest.approx(plain.losses[0][-2:], abs=0.01)
-    assert sum(part.us for part in slow.parts) == pytest.approx(slow.token_us, abs=10)
-    assert (slow.layout, slow.prefill_us, limit(slow)) == (
-        plain.layout,
-        plain.prefill_us,
-        limit(plain),
-    )
-
-
 @pytest.mark.parametrize(
     ("names", "said"),
     [

@@ -39,7 +39,7 @@ def test_four_busy_devices_of_which_one_is_away_fit_24_lines_of_80_columns() -> 
     text = [" ".join(line.split()) for line in lines]
     for line in (
         "coeld remove raspberry-pi-in-the-attic-0 --gone",
-        "model tiny: 20.0 tok/s measured, context 8,192 tokens",
+        "model tiny: 20.0 tok/s measured, 25.0 tok/s predicted, context 8,192 tokens",
         "raspberry~he-attic-3 active 50 % 0 of 16,000 MB this device",
         "raspberry~he-attic-2 active 50 % 0 of 16,000 MB Wi-Fi wlx00e04c680001",
         "raspberry~he-attic-1 standby - 0 of 16,000 MB cable eth0, 0.42 ms",

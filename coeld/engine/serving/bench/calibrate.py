@@ -6,13 +6,13 @@ numpy decides. Wrong kernels are replaced by plain C, which is checked in the sa
 experts then go to ONNX Runtime. The kernels are checked here, where they serve; ONNX Runtime and
 all measurements run in a worker process, so that they leave nothing behind.
 
-Bids are made of how fast the kernels run (coeld.engine.worker.timing). Checks and speeds are
+A device's first offer is its kernels' speed (coeld.engine.worker.timing). Checks and speeds are
 remembered on disk under everything they depend on, so only the first engine on a machine takes that
 time; a machine that was busy measured too little and is not remembered.
 
 Whatever is in the way makes kernels look slower than they are, never quicker. So they are measured
 again while the device has nothing to do, ever more seldom, and under the same conditions the best
-run counts. Where a quota has changed they are measured at once, and only that counts.
+measurement counts. Where a quota has changed they are measured at once, and only that counts.
 """
 
 import logging
@@ -57,6 +57,8 @@ SPARE_BYTES: Final = 160 << 20
 """This much memory must be available, since a measurement needs some 120 MB for two seconds."""
 MOVED: Final = 0.1
 """A speed that changes by this fraction is published."""
+HARDWARE: Final = "cpu", "kernels", "backend", "threads", "cores", "quota"
+"""What real passes have shown holds as long as these `conditions` do."""
 
 
 class KernelCalibration:
@@ -93,7 +95,13 @@ class KernelCalibration:
         self._due_s = time.monotonic() + self._pause_s
         self._used_s = time.process_time()
         found = _known(self._file, self._conditions)
-        self.kernels = replace(found, name=self._name, warning=self._warning)
+        self._adopt(found)
+
+    def _adopt(self, found: Kernels) -> None:
+        lasting = {name: self._conditions[name] for name in HARDWARE}
+        hardware = sha256(repr(lasting).encode()).hexdigest()[:16]
+        self.kernels = replace(found, name=self._name, warning=self._warning, hardware=hardware)
+        self.work_speed.cut_us = found.cut_us
 
     def verify(self, experts: ExpertSet) -> None:
         """Check each format, once per processor. The loaders' threads call this. Raises ModelError
@@ -163,8 +171,8 @@ class KernelCalibration:
         before = self.kernels
         self._conditions = here
         best = found if changed else found.or_better(before)
-        self.kernels = replace(best, name=self._name, warning=self._warning)
-        if self.kernels.moved(before, MOVED):
+        self._adopt(best)
+        if changed or self.kernels.moved(before, MOVED):
             _remember(self._file, here, self.kernels)
             self._publish()
         factor = found.speeds(routed=False)[0] / max(1, best.speeds(routed=False)[0])

@@ -1,6 +1,7 @@
 /* The attention of a layer for a batch: projections, and writing the KV cache. */
 #include "attention.h"
 #include "../operators/gpu.h"
+#include "../operators/pool.h"
 
 /* ---- queries, keys and values ------------------------------------------------------------ */
 
@@ -174,11 +175,20 @@ static int project(Attention *job)
 
 /* ---- the operator ------------------------------------------------------------------------ */
 
+/* The work that grows with the context, whose time is added to `took_ns`. */
+static int read_context(Attention *job, int64_t *took_ns)
+{
+    const int64_t began_ns = coeld_now_ns();
+    const int done = coeld_select(job) && coeld_prune_pages(job) && coeld_attend_queries(job);
+    *took_ns += coeld_now_ns() - began_ns;
+    return done;
+}
+
 /* What all of the job's shards attend to, one after the other, as their last matrices want it. */
-static int attend(Attention *job, Rows *attended)
+static int attend(Attention *job, Rows *attended, int64_t *context_ns)
 {
     const Matrix *last = &job->shards[job->which[0]].last;
-    const int done = project(job) && coeld_select(job) && coeld_prune_pages(job) && coeld_attend_queries(job) &&
+    const int done = project(job) && read_context(job, context_ns) &&
                      (output_on_gpu(job) ||
                       rows_of(job->team, attended, last, job->q_width, job->y, job->count * active_count(job)));
     scratch_free(job->windows);
@@ -198,6 +208,7 @@ int64_t coeld_own_shards(const Stream *stream, const Place *place, const Part *s
         if (group == NULL || (holders >> group->me & 1 && !group->fault))
             which[count++] = shard;
     }
+    stream->pass->own_shards += count, stream->pass->shards_seen += place->shards;
     return count;
 }
 
@@ -232,7 +243,7 @@ int coeld_attention(const Team *team, const AttentionShape *shape, const Part *s
     job.count = coeld_own_shards(active, &shape->place, shards, job.which, &working);
     Rows attended = {0};
     int done = rows_of(team, &job.x, &shape->place.form, stream->hidden, stream->x, rows);
-    done = done && (job.count == 0 || attend(&job, &attended));
+    done = done && (job.count == 0 || attend(&job, &attended, &stream->pass->context_ns));
     done = done && coeld_add_shards(team, active, shards, job.which, job.count, working, &attended, &job.on_gpu);
     rows_free(&job.on_gpu.inner);
     rows_free(&attended);

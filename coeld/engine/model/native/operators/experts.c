@@ -162,13 +162,7 @@ static int compute_inner(Experts *job, const Stream *stream)
             return 0;
     }
     job->size = task_neurons(job, stream->rows);
-    const int64_t began_ns = coeld_now_ns();
     job->team->share(job->team, inner_tile, (size_t)(job->count * tasks_of(job->widest, job->size)), job);
-    if (stream->rows < PROMPT_MIN) {
-        stream->pass->timed_ns += coeld_now_ns() - began_ns;
-        for (int64_t e = 0; e < job->count; e++)
-            stream->pass->timed_neurons += job->asked[e].session ? 0 : job->asked[e].width;
-    }
     return run_sessions(job, stream);
 }
 
@@ -341,6 +335,7 @@ static int64_t take_resident(Experts *job, const RowList *listed, const Part *pa
             outputs = 0;
         }
         take(job, listed, parts, e);
+        stream->pass->neuron_rows += e < job->shape->count ? asking[e] * job->shape->width : 0;
         outputs += parts[e].session ? asking[e] * stream->hidden : 0;
     }
     return offloaded;

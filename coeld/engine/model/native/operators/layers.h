@@ -118,7 +118,10 @@ typedef struct {
     float step;   /* of sums, as a part of the mean magnitude in a row of the residual stream */
     float coarse; /* a larger one, to which each device rounds its sum before it is sent; 0: nothing is lost */
     int32_t tight; /* whether sums are entropy-coded: see coeld_pack */
-    int64_t timed_neurons, timed_ns; /* out: the experts' work in decode; see coeld/engine/model/work_speed.py */
+    /* Out, for coeld/engine/model/work_speed.py: */
+    int64_t neuron_rows;        /* of the routed experts that were computed here */
+    int64_t own_shards, shards_seen; /* of all mixers: those that were computed here, and all */
+    int64_t context_ns;         /* of attention to the KV cache */
 } Pass;
 
 /* What takes the place of a row's residual in a model with several residual streams (streams.h). */

@@ -3,6 +3,7 @@
 import json
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -43,6 +44,27 @@ def known(file: Path, threads: int = 2) -> Kernels:
     return calibrate._known(file, calibrate.conditions(threads))
 
 
+def test_the_usual_run_counts_and_not_the_best(monkeypatch: pytest.MonkeyPatch) -> None:
+    seconds = [0.003, 0.001, 0.009, 0.003, 0.004]
+    monkeypatch.setattr(timing, "RUN_S", 60)
+    monkeypatch.setattr(timing, "cpu_cores", lambda: 0.0)
+    monkeypatch.setattr(timing, "_timed", lambda _run, turns: (seconds[turns[0]], 0.0))
+    assert timing._median_us(print) == 3000
+
+
+@pytest.mark.parametrize(
+    ("cache_mb", "available_mb", "copies"),
+    [(0, 8000, 1), (2, 8000, 1), (32, 8000, 4), (32, 250, 2), (32, 50, 1), (1000, 64_000, 14)],
+)
+def test_the_weights_exceed_the_cache_as_far_as_memory_allows(
+    cache_mb: int, available_mb: int, copies: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    free = SimpleNamespace(available_bytes=available_mb * 10**6)
+    monkeypatch.setattr(timing.memory, "read_memory", lambda: free)
+    monkeypatch.setattr(timing, "largest_cache_bytes", lambda: cache_mb * 10**6)
+    assert timing.copies_of(27_000_000) == copies
+
+
 def test_every_kernel_runs_with_every_number_of_rows_and_travels_as_json() -> None:
     found = timing.measure(limit_s=60)
     assert {kind: [t.rows for t in runs] for kind, runs in found.timings.items()} == {
@@ -77,7 +99,7 @@ def test_what_a_quota_grants_at_once_is_not_told_as_what_it_allows(
             pass
 
     monkeypatch.setattr(timing, "cpu_cores", lambda: 0.1)
-    assert timing._best_us(run) >= 20_000
+    assert timing._median_us(run) >= 20_000
 
 
 def test_a_measurement_is_remembered_for_the_same_machine_only(
