@@ -218,7 +218,7 @@ def _notes(status: DaemonStatus) -> Iterator[str]:
         yield from _wrapped(
             f"The swarm has {count} devices. At most {PARTICIPANTS_MAX} compute a model, and the "
             "others pass requests on. To use more, run several swarms behind one proxy: see "
-            "docs/scaling.md."
+            "docs/performance.md."
         )
 
 

@@ -186,7 +186,7 @@ def _unused(plan: Forecast) -> list[str]:
     if len(plan.machines) > PARTICIPANTS_MAX:
         lines.append(
             f"At most {PARTICIPANTS_MAX} devices compute a model, and the others pass requests on. "
-            "To use more, run several swarms behind one proxy (docs/scaling.md)."
+            "To use more, run several swarms behind one proxy (docs/performance.md)."
         )
     if gpus := [machine.name for machine in plan.machines if machine.has_gpu]:
         lines.append(f"Only CPUs are counted, not the GPU of {', '.join(gpus)}.")

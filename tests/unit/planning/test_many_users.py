@@ -108,7 +108,7 @@ def test_the_link_of_all_devices_can_be_named(tmp_path, capsys) -> None:
 
 
 def test_the_manuals_household_can_be_planned(tmp_path, capsys) -> None:
-    manual = (Path(__file__).parents[3] / "docs/scaling.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/models.md").read_text()
     section = manual.partition("## A mixed household")[2].partition("\n#")[0]
     (path := tmp_path / "house.toml").write_text(section[section.index("    [[device]]") :])
     assert main(["plan", "--json", "--model", QWEN, "--devices", str(path)]) == 0
