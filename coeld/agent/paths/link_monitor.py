@@ -114,7 +114,7 @@ class LinkMonitor:
             if (info := tcp_info(sock)).retransmissions or not info.rtt_s:
                 return
             meter.connected(info.rtt_s, self._clock())
-            if meter.wants_burst(worked_at_s):
+            if meter.wants_burst(worked_at_s, self._clock()):
                 rate = await asyncio.to_thread(probes.bandwidth, sock, self._burst_header)
                 meter.delivered(rate, self._clock())
 

@@ -3,7 +3,8 @@
 The round trip is that of a TCP handshake, so it covers the network alone. What software adds to a
 call, each device measures for itself (`cut_us`). Interference only ever lengthens a round trip, so
 the lower quartile of the RECENT ones counts. It only ever lowers the delivery rate, so the highest
-of the last RATES counts (Cardwell et al., BBR, CACM 2017).
+of the last RATES counts (Cardwell et al., BBR, CACM 2017). A much slower burst is repeated soon.
+If the repetitions agree, they replace all earlier rates.
 """
 
 import math
@@ -26,6 +27,14 @@ LINKS_AT_FULL_RATE: Final = 8
 """With more links, both intervals grow in proportion, so a device's probes do not."""
 CHANGE: Final = 1.5
 """A round trip that differs from the estimate by this factor may be a change."""
+FALL: Final = 3.0
+"""A burst that is this many times slower than the estimate may be a change."""
+FALL_BURSTS: Final = 5
+"""This many of them in a row confirm it."""
+RETRY_S: Final = 120.0
+RETRY_S_MAX: Final = 24 * 3600.0
+"""A link that has become slow may lose all its work. So it gets further bursts without work, at
+intervals that double from the first of these to the second, until it has recovered."""
 
 
 class LinkMeter:
@@ -35,6 +44,9 @@ class LinkMeter:
         self._rtts_us: deque[int] = deque(maxlen=KEPT)
         self._rates: deque[float] = deque(maxlen=RATES)
         self._burst_at_s = -math.inf
+        self._slow_bursts = 0
+        self._rate_before_fall = 0.0
+        self._retry_s = math.inf
         self.due_s = -math.inf
         self.link_count = 1
         """The device measures so many links."""
@@ -62,14 +74,28 @@ class LinkMeter:
 
     def delivered(self, bytes_per_s: float, now_s: float) -> None:
         """Record the rate of a burst."""
+        if now_s >= self._burst_at_s + self._retry_s:
+            self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
         self._rates.append(bytes_per_s)
-        self._burst_at_s = now_s
+        self._burst_at_s, highest = now_s, max(self._rates)
+        self._slow_bursts = self._slow_bursts + 1 if 0 < FALL * bytes_per_s < highest else 0
+        if self._slow_bursts >= FALL_BURSTS:
+            self._rates = deque([*self._rates][-FALL_BURSTS:], maxlen=RATES)
+            self._rate_before_fall = max(self._rate_before_fall, highest)
+            self._slow_bursts, self._retry_s = 0, RETRY_S
+        elif self._slow_bursts:
+            self.due_s = min(self.due_s, now_s + UNSETTLED_S * self._stretch)
+        elif FALL * highest >= self._rate_before_fall:
+            self._rate_before_fall, self._retry_s = 0.0, math.inf
 
-    def wants_burst(self, worked_at_s: float) -> bool:
+    def wants_burst(self, worked_at_s: float, now_s: float) -> bool:
         """Return whether to measure the bandwidth, given the time of the last forward pass. An idle
-        swarm sends only the first bursts."""
+        swarm sends no bursts over known, sound links."""
         return (
-            len(self._rates) < SURE or worked_at_s >= self._burst_at_s + SETTLED_S * self._stretch
+            len(self._rates) < SURE
+            or self._slow_bursts > 0
+            or worked_at_s >= self._burst_at_s + SETTLED_S / 2 * self._stretch
+            or now_s >= self._burst_at_s + self._retry_s
         )
 
     def estimate(self, node: NodeId) -> MeasuredLink:

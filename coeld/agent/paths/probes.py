@@ -20,6 +20,9 @@ BURST_S: Final = 0.5
 POLL_S: Final = 0.005
 SAMPLE_S: Final = 0.0002
 """The delivery rate is sampled at this interval, which is too short for the event loop."""
+SHAPED_S: Final = 0.05
+"""A traffic shaper lets the first bytes pass at full speed. So if a burst is still being delivered
+after this time, only its later rates count."""
 
 
 async def transfer_s(sock: socket.socket) -> float:
@@ -38,15 +41,17 @@ def bandwidth(sock: socket.socket, header: bytes) -> int:
     """Send a large burst after `header`, and return its highest delivery rate in bytes per second,
     or 0 if that is unknown. The last rate alone says little, because the last acknowledgement is
     often delayed. Blocks for up to BURST_S. Raises OSError."""
-    unsent, highest = memoryview(header + bytes(BURST_BYTES_MAX)), 0
-    until_s = time.monotonic() + BURST_S
+    unsent, highest, highest_late = memoryview(header + bytes(BURST_BYTES_MAX)), 0, 0
+    began_s = time.monotonic()
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    while time.monotonic() < until_s:
+    while (elapsed_s := time.monotonic() - began_s) < BURST_S:
         with contextlib.suppress(BlockingIOError):
             unsent = unsent[sock.send(unsent) :] if unsent else unsent
         info = tcp_info(sock)
         highest = max(highest, info.bytes_per_s)
         if not (unsent or info.pending):
             break
+        if elapsed_s >= SHAPED_S:
+            highest_late = max(highest_late, info.bytes_per_s)
         time.sleep(SAMPLE_S)
-    return highest
+    return highest_late or highest

@@ -37,7 +37,7 @@ def probes_per_minute(count: int) -> float:
     meter.link_count = count - 1
     while now_s < 2 * HOUR_S:
         meter.connected(0.0003, now_s)
-        if meter.wants_burst(worked_at_s=now_s):
+        if meter.wants_burst(now_s, now_s):
             meter.delivered(1e8, now_s)
             probes.append(now_s)
         now_s = meter.due_s
