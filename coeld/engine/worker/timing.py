@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from itertools import product
 from typing import Any, Final
 
@@ -44,7 +45,7 @@ from coeld.store.tiles import Tiled
 from coeld.wire.ipc.kernels import KINDS, ROWS, Kernels, Kind, Timing
 
 LIMIT_S: Final = 1.2
-"""Only FORMATS are begun after this time, so the whole measurement takes less than 2 s."""
+"""Only FORMATS are begun this long after the weights were made."""
 REPEATS: Final = 5
 RUN_S: Final = 0.08
 """One kernel with one number of rows runs REPEATS times, unless that takes longer than this. With
@@ -76,6 +77,8 @@ SHAPE: Final = Shape(
     attention_scale=1 / 8,
 )
 
+Levels = NDArray[np.uint8]
+
 CUTS: Final = 24
 COLD_BYTES: Final = 32 << 20
 """This much, more than most caches hold, is read before each cut."""
@@ -89,10 +92,13 @@ REST_S: Final = 0.01
 def measure(clock_mhz: int = 0, limit_s: float = LIMIT_S, backend: Backend = "native") -> Kernels:
     """Time experts and dense matrices with one row, then with many, and the rest while there is
     time."""
-    made: dict[Kind, Callable[[int], Timing]] = {}
+    levels = cache(_levels)  # experts and dense matrices read the same memory
+    made: dict[Kind, Callable[[int], Timing]] = {"dense": _dense(levels)}
     if backend == "onnxruntime":
         with suppress(OnnxRuntimeError):  # then a model's experts stay native, too
-            made["experts"] = _experts(lambda: [*map(_as_session, _layer())])
+            made["experts"] = _experts(lambda copy: [*map(_as_session, _layer(levels(copy)))])
+    if "experts" not in made:
+        made["experts"] = _experts(lambda copy: _layer(levels(copy)))
     found: dict[Kind, list[Timing]] = {kind: [] for kind in KINDS}
     until = time.monotonic() + limit_s
     one, *_, many = ROWS
@@ -114,24 +120,30 @@ def measure(clock_mhz: int = 0, limit_s: float = LIMIT_S, backend: Backend = "na
 # ---- the kernels ----------------------------------------------------------------------------
 
 
+def _levels(_copy: int = 0) -> Levels:
+    """Make the levels of the dense matrix, which also suffice for a layer of experts."""
+    return np.full(SHAPE.vocab * WIDTH, 129, np.uint8)
+
+
+def _scales(n: int, k: int) -> NDArray[np.float32]:
+    return np.full((n, k // FORM.block), 1e-3, np.float32)
+
+
 def _matrix(name: str, n: int, k: int) -> dict[str, NDArray[Any]]:
     """Make the tensors of a matrix (n, k)."""
-    w = np.full((n, k), 129, np.uint8)
-    return {f"{name}.w": w, f"{name}.s": np.full((n, k // FORM.block), 1e-3, np.float32)}
+    return {f"{name}.w": np.full((n, k), 129, np.uint8), f"{name}.s": _scales(n, k)}
 
 
-def _layer() -> list[Weights]:
-    """Make the experts of one layer of SHAPE."""
-    return [
-        Weights.made(
-            {
-                name: value[None]
-                for each in expert_matrices(SHAPE)
-                for name, value in _matrix(*each).items()
-            }
-        )
-        for _ in range(SHAPE.experts)
-    ]
+def _layer(levels: Levels | None = None) -> list[Weights]:
+    """Make the experts of one layer of SHAPE, from consecutive parts of `levels`."""
+    unused, experts = _levels() if levels is None else levels, []
+    for _ in range(SHAPE.experts):
+        tensors: dict[str, NDArray[Any]] = {}
+        for name, n, k in expert_matrices(SHAPE):
+            w, unused = unused[: n * k], unused[n * k :]
+            tensors |= {f"{name}.w": w.reshape(1, n, k), f"{name}.s": _scales(n, k)[None]}
+        experts.append(Weights.made(tensors))
+    return experts
 
 
 def _as_session(expert: Weights) -> Weights:
@@ -156,12 +168,13 @@ def copies_of(size_bytes: int) -> int:
     return max(1, min(wanted, room_bytes // size_bytes))
 
 
-def _dense() -> Callable[[int], Timing]:
-    def make() -> Weights:
-        return Weights.made(_boxed(("m", SHAPE.vocab, WIDTH)))
+def _dense(levels: Callable[[int], Levels]) -> Callable[[int], Timing]:
+    def make(copy: int) -> Weights:
+        w = levels(copy).reshape(SHAPE.vocab, -1, FORM.block)
+        return Weights.made({"m.w": w, "m.s": _scales(SHAPE.vocab, WIDTH)})
 
-    size = tensor_bytes((first := make()).ref)
-    copies = [first, *(make() for _ in range(copies_of(size) - 1))]
+    size = tensor_bytes((first := make(0)).ref)
+    copies = [first, *map(make, range(1, copies_of(size)))]
     graphs = [linear_graph(each, "m", SHAPE.vocab, WIDTH) for each in copies]
 
     def run(rows: int) -> Timing:
@@ -180,11 +193,11 @@ def _tiled_speed(fmt: str) -> int:
     return max(1, FORMAT_ROWS * x.size // _median_us(lambda turn: graph.run(x)))
 
 
-def _experts(make: Callable[[], list[Weights]]) -> Callable[[int], Timing]:
+def _experts(make: Callable[[int], list[Weights]]) -> Callable[[int], Timing]:
     """Time a layer of experts as coeld.engine.model.experts runs it. Runs take the layers and
     their experts in turn, so that none finds its weights in a cache."""
-    size = tensor_bytes((first_layer := make())[0].ref)
-    copies = [first_layer, *(make() for _ in range(copies_of(size * SHAPE.experts) - 1))]
+    size = tensor_bytes((first_layer := make(0))[0].ref)
+    copies = [first_layer, *map(make, range(1, copies_of(size * SHAPE.experts)))]
     layers = [some_experts(SHAPE, each) for each in copies]
 
     def run(rows: int) -> Timing:
@@ -241,8 +254,8 @@ def _attention() -> Callable[[int], Timing]:
 
 
 MAKERS: Final[dict[Kind, Callable[[], Callable[[int], Timing]]]] = {
-    "dense": _dense,
-    "experts": lambda: _experts(_layer),
+    "dense": lambda: _dense(_levels),
+    "experts": lambda: _experts(lambda _copy: _layer()),
     "attention": _attention,
 }
 
