@@ -1,6 +1,6 @@
 """Holds the agent's rules that judge devices and requests. Pure.
 
-Each row of the table in docs/architecture.md, "What happens at a failure", has one place:
+docs/operations.md describes these rules for users. Each has one place:
 
 | judge | module | decides |
 |---|---|---|
