@@ -1,6 +1,6 @@
 """Holds the agent's rules that judge devices and requests. Pure.
 
-docs/operations.md describes these rules for users. Each has one place:
+Each rule has one place:
 
 | judge | module | decides |
 |---|---|---|
