@@ -67,6 +67,7 @@ def describe(slot: SlotView) -> NodeStatus:
         pruning=_pruning(swarm),
         counters={
             **devices.counters,
+            "table_full": devices.table_full,
             "stale_engine_reports": state.stale_reports if state else 0,
             "ignored_bids": state.auction.ignored if state else 0,
         },

@@ -2,14 +2,18 @@
 
 import ast
 import gc
+import inspect
+import traceback
 from collections.abc import Iterator, Mapping
 from dataclasses import is_dataclass, replace
 from pathlib import Path
 
 import pytest
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from coeld import agent
+from coeld.agent.engine_link.answer_tally import AnswerTally
 from coeld.swarm.node import Node
 from coeld.swarm.sim.device import Spec
 from tests.harness.simulated_demand import model
@@ -64,7 +68,12 @@ def played(tmp_path_factory) -> tuple[list[Node], list[tuple]]:
             m.node: (m.node, m.incarnation, m.status, m.suspicions, m.record, m.seq)
             for m in members
         }
-        shown = view.devices.present, dict(view.devices.members), view.models, view.slots
+        shown = (
+            view.devices.present,
+            {n: astuple(m) for n, m in view.devices.members.items()},
+            view.models,
+            view.slots,
+        )
         slots = tuple(slot.view(view.devices, device.clock(house.now)) for slot in node.slots)
         held = node.perception.present(), known, node.residency.view(), slots
         steps.append((view, frozen_copy(view), shown == held))
@@ -115,3 +124,18 @@ def test_only_the_driver_and_the_assembly_call_the_node_and_only_at_its_entrance
             assert each.attr != "core" or path.name in CALLERS, place
             if getattr(each.value, "attr", "") == "core":
                 assert each.attr in ENTRANCES, place
+
+
+def test_a_local_token_for_an_alias_passes_four_generators(tmp_path, monkeypatch) -> None:
+    depths = set()
+
+    def count(*_: object) -> None:
+        flags = (frame.f_code.co_flags for frame, _line in traceback.walk_stack(None))
+        depths.add(sum(bool(each & inspect.CO_ASYNC_GENERATOR) for each in flags))
+
+    async def scene(house: House) -> None:
+        assert await house.member(0).ask() == "small"
+
+    monkeypatch.setattr(AnswerTally, "add", count)
+    House(tmp_path, 0, [Spec(1200 * 10**6)], [model("small", 10), model("tiny", 5)]).play(scene, 10)
+    assert max(depths) == 4

@@ -166,7 +166,7 @@ class Forwarder:
         if client.model and client.serves:
             context_tokens = client.serves[1]
         else:
-            view = self._view(client)
+            view = self._serving(client)
             pooled = view and view.layout.context_tokens[self.kv_bits(model) == 8]
             tokens = self._settings.context_tokens or pooled or SHARED_TOKENS_MAX
             context_tokens = min(tokens, model.context_max)
@@ -184,7 +184,7 @@ class Forwarder:
         may_forward = job.can_forward and job.attempts.may_forward
         return self._coordinators(job.client, job.attempts.failures) if may_forward else {}
 
-    def _view(self, client: ModelClient) -> ServingView | None:
+    def _serving(self, client: ModelClient) -> ServingView | None:
         slot = self._node.view.slots[client.index]
         if slot.placement:
             return own_view(slot)
@@ -198,7 +198,7 @@ class Forwarder:
     def _coordinators(
         self, client: ModelClient, without: Iterable[NodeId]
     ) -> dict[NodeId, Prediction]:
-        if (view := self._view(client)) is None:
+        if (view := self._serving(client)) is None:
             return {}
         (swarm, layout, absent), devices = view, self._node.view.devices
         left_out = {*without, *self._health.excluded_coordinators(), *devices.suspects}
@@ -227,7 +227,7 @@ class Forwarder:
     def _situation(self, job: _Job) -> Situation:
         client, devices = job.client, self._node.view.devices
         slot, model = self._node.view.slots[client.index], client.model
-        if model is None and job.can_forward and (view := self._view(client)):
+        if model is None and job.can_forward and (view := self._serving(client)):
             model = view.swarm.demand
         if slot.placement is None:
             is_served = bool(self._candidates(job))

@@ -3,15 +3,14 @@
 from collections import Counter
 from collections.abc import Mapping
 from functools import cached_property
-from typing import NamedTuple
 
 from msgspec import Struct
 
 from coeld.ids import NodeId
-from coeld.wire.records import SUSPECT, DeviceRecord, Status
+from coeld.wire.records import ALIVE, SUSPECT, DeviceRecord, Status
 
 
-class MemberView(NamedTuple):
+class MemberView(Struct, frozen=True, gc=False):
     """coeld.swarm.perception.members.Member explains the fields."""
 
     node: NodeId
@@ -25,10 +24,12 @@ class MemberView(NamedTuple):
 class DevicesView(Struct, frozen=True, dict=True):
     present: tuple[DeviceRecord, ...]
     """These are the records of the present devices, this one first."""
-    members: Mapping[NodeId, MemberView]
-    """These are all other devices, also those that are gone."""
+    unusual: Mapping[NodeId, MemberView]
+    """A record does not tell all about these members: it is missing, or they were suspected or are
+    gone. They are few, so a large swarm has little to copy for each view."""
     counters: Mapping[str, int]
-    """They count the messages that were ignored."""
+    table_full: int
+    """These count the messages that were ignored."""
     revision: tuple[int, int]
     """It changes with everything that a layout or its speed depends on."""
 
@@ -40,13 +41,19 @@ class DevicesView(Struct, frozen=True, dict=True):
     def others(self) -> tuple[DeviceRecord, ...]:
         return self.present[1:]
 
+    @cached_property
+    def members(self) -> Mapping[NodeId, MemberView]:
+        """Return all other devices, also those that are gone."""
+        usual = (MemberView(r.origin, r.incarnation, ALIVE, 0, r, r.seq) for r in self.others)
+        return {**{member.node: member for member in usual}, **self.unusual}
+
     @property
     def gone(self) -> list[MemberView]:
-        return [member for member in self.members.values() if member.status > SUSPECT]
+        return [member for member in self.unusual.values() if member.status > SUSPECT]
 
     @cached_property
     def suspects(self) -> frozenset[NodeId]:
-        return frozenset(node for node, each in self.members.items() if each.status == SUSPECT)
+        return frozenset(node for node, each in self.unusual.items() if each.status == SUSPECT)
 
     def name_of(self, node: NodeId) -> str:
         """Return a device's name, even if it is gone, with its id if the name is ambiguous."""

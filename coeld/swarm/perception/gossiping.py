@@ -14,7 +14,6 @@ what, at which address) and `demand` (who has and wants which model).
 
 from collections.abc import Iterable
 from random import Random
-from types import MappingProxyType
 
 from coeld.diagnosis.problems import listed
 from coeld.ids import NodeId
@@ -77,10 +76,9 @@ class Perception:
         """It holds the records of the other present devices."""
         self._present: tuple[DeviceRecord, ...] = ()
         """It caches `present`, and is empty after a change."""
-        self._members: dict[NodeId, MemberView] = {}
-        self._devices = DevicesView((), {}, {}, (0, 0))
-        self._has_member_news = False
-        """`_members` has changed since `_devices` was built."""
+        self._unusual: dict[NodeId, MemberView] = {}
+        self._devices = DevicesView((), {}, {}, 0, (0, 0))
+        self.membership.on_forgotten = self._forgotten
         self._outbox: list[Effect] = []
         self._joined: list[Member] = []
         """These devices have joined since the last `flush`, which logs them."""
@@ -98,16 +96,12 @@ class Perception:
 
     def devices(self) -> DevicesView:
         """Return the same object until anything in it changes."""
-        old, present, known = self._devices, self.present(), self.membership.members
-        counters = {**self.counters, "table_full": self.membership.ignored_full}
-        if len(self._members) != len(known):  # some were forgotten
-            self._members = {node: self._members[node] for node in known}
-        elif present is old.present and counters == old.counters:
-            return old
-        is_same = not self._has_member_news and len(old.members) == len(known)
-        members = old.members if is_same else MappingProxyType(self._members.copy())
-        self._devices = DevicesView(present, members, counters, (self.market, self.supply))
-        self._has_member_news = False
+        old, present, full = self._devices, self.present(), self.membership.ignored_full
+        if present is not old.present or self.counters != old.counters or full != old.table_full:
+            unusual, counters = self._unusual.copy(), self.counters.copy()
+            self._devices = DevicesView(
+                present, unusual, counters, full, (self.market, self.supply)
+            )
         return self._devices
 
     def name_of(self, node: NodeId) -> str:
@@ -432,10 +426,16 @@ class Perception:
             if member.node in self._unnamed:
                 self._unnamed.remove(member.node)
                 self._joined.append(member)
-        state = member.incarnation, member.status, member.suspicions, member.record, member.seq
-        self._members[member.node] = MemberView(member.node, *state)
-        self._present, self._has_member_news = (), True
+        self._unusual.pop(member.node, None)
+        if member.status != ALIVE or member.suspicions or not member.seq:
+            state = member.incarnation, member.status, member.suspicions, member.record, member.seq
+            self._unusual[member.node] = MemberView(member.node, *state)
+        self._present = ()
         self._view.note(member.node, member.incarnation, member.seq, member.status)
+
+    def _forgotten(self, node: NodeId) -> None:
+        del self._unusual[node]
+        self._devices = updated(self._devices, unusual=self._unusual.copy())
 
     def _compare(self, before: DeviceRecord | None, after: DeviceRecord) -> None:
         if before is None or before.market() != after.market():

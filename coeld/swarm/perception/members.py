@@ -120,6 +120,7 @@ class FailureDetector:
         self._suspicion_s = config.suspicion_ms / 1000
         self._forget_s = config.forget_ms / 1000
         self._on_change = on_change
+        self.on_forgotten: Callable[[NodeId], None] = lambda _node: None
         self._listening = True
         self._excused_until = -float("inf")
         self._timed: dict[NodeId, Member] = {}
@@ -214,6 +215,7 @@ class FailureDetector:
             if self._expires_at(member) <= now:
                 if member.status >= DEAD:
                     del self.members[member.node], self._timed[member.node]
+                    self.on_forgotten(member.node)
                     continue
                 if member.status == SUSPECT and self._dead_at(member) <= now:
                     self._set_status(member, DEAD, now)
