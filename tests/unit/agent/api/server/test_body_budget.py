@@ -20,7 +20,9 @@ from coeld.agent.api.failures import failure
 from coeld.agent.api.openai.answer import Completions
 from coeld.agent.api.server import body_budget
 from coeld.agent.api.server.body_budget import Budget
+from coeld.agent.catalogue.image_limits import ImageLimits
 from coeld.errors import CoeldError, Overloaded
+from coeld.settings.engine import EngineSettings
 from coeld.wire.demand import Installed, Release
 from coeld.wire.requests import Admitted, AnswerEvent
 from lab.sizes import sized
@@ -82,6 +84,8 @@ def test_what_a_failed_request_leaves_is_freed_with_its_reservation() -> None:
 
 class Endless(Models):
     """Admits every request, and answers until its client leaves."""
+
+    image_limits = ImageLimits(None, EngineSettings(image_pixels_max=400_000))
 
     async def find_chat(self, _: str) -> Installed:
         return Installed("tiny", Release(1, "5e" * 32), can_see=True)
