@@ -26,3 +26,13 @@ CORE_ULTRA_285H = per_cpu(SIBLINGS, range(16)) | {
     "sys/devices/cpu_atom/cpus": "6-13\n",
     "sys/devices/cpu_lowpower/cpus": "14-15\n",
 }
+CORE_ULTRA_155H = (
+    per_cpu(SIBLINGS, [*(f"{cpu & ~1}-{cpu | 1}" for cpu in range(12)), *range(12, 22)])
+    | per_cpu("cache/index3/level", [3] * 20)
+    | {"sys/devices/cpu_atom/cpus": "12-21\n"}
+)
+CORE_ULTRA_258V = (
+    per_cpu(SIBLINGS, range(8))
+    | per_cpu("cache/index3/level", [3] * 4)
+    | {"sys/devices/cpu_atom/cpus": "4-7\n"}
+)

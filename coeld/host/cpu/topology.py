@@ -81,10 +81,19 @@ def largest_cache_bytes(root: Path = ROOT) -> int:
 
 
 def _without_little(cpus: set[int], root: Path) -> frozenset[int]:
-    cpus = (cpus - _cpu_list(root / "sys/devices/cpu_lowpower/cpus")) or cpus
+    cpus = (cpus - _low_power(root)) or cpus
     capacities = {cpu: number(root / CPU / f"cpu{cpu}/cpu_capacity") for cpu in cpus}
     least = LITTLE * max(capacities.values(), default=0)
     return frozenset(cpu for cpu in cpus if capacities[cpu] >= least)
+
+
+def _low_power(root: Path) -> set[int]:
+    """Return Intel's low-power cores. Linux lists Meteor Lake's as efficiency cores, but they lack
+    the L3 cache. If all efficiency cores lack it, as Lunar Lake's do, they are worth comparing."""
+    efficiency = _cpu_list(root / "sys/devices/cpu_atom/cpus")
+    with_l3 = {cpu for cpu in efficiency if number(root / CPU / f"cpu{cpu}/cache/index3/level")}
+    listed = _cpu_list(root / "sys/devices/cpu_lowpower/cpus")
+    return listed | (efficiency - with_l3) if with_l3 else listed
 
 
 def _cores(cpus: frozenset[int], root: Path) -> int:

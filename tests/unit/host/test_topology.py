@@ -5,7 +5,16 @@ import os
 import pytest
 
 from coeld.host.cpu.topology import thread_plans
-from tests.fakes.cpus import CORE_I5_1235U, CORE_ULTRA_285H, PI_5, RK3588, RYZEN_5600, imitate
+from tests.fakes.cpus import (
+    CORE_I5_1235U,
+    CORE_ULTRA_155H,
+    CORE_ULTRA_258V,
+    CORE_ULTRA_285H,
+    PI_5,
+    RK3588,
+    RYZEN_5600,
+    imitate,
+)
 
 
 @pytest.mark.parametrize(
@@ -22,6 +31,8 @@ from tests.fakes.cpus import CORE_I5_1235U, CORE_ULTRA_285H, PI_5, RK3588, RYZEN
         (CORE_I5_1235U, range(4, 12), [(8, range(4, 12))]),
         (CORE_ULTRA_285H, range(16), [(6, range(6)), (14, range(14))]),
         (CORE_ULTRA_285H, [14, 15], [(2, [14, 15])]),
+        (CORE_ULTRA_155H, range(22), [(6, range(12)), (14, range(20)), (20, range(20))]),
+        (CORE_ULTRA_258V, range(8), [(4, range(4)), (8, range(8))]),
         ({}, range(3), [(3, range(3))]),
         (dict.fromkeys(CORE_I5_1235U | RK3588, "what?"), range(8), [(8, range(8))]),
     ],
