@@ -4,16 +4,15 @@ The kernel's cooling and a governor's limits appear as cpufreq's `scaling_max_fr
 An x86 processor that slows itself down adds up that time in `thermal_throttle`. It does not tell
 its clock, so real passes show the effect. A Raspberry Pi's firmware throttles without telling
 cpufreq, so its effect is estimated from the temperature and from the under-voltage alarm of the
-sensor `rpi_volt`. Kernels before 2025 also have `get_throttled` (bits 0 to 3: under-voltage, clock
-capped, throttled, soft temperature limit). Sources: kernel.org, admin-guide/pm/cpufreq.rst,
-driver-api/thermal/sysfs-api.rst and hwmon/raspberrypi-hwmon.rst; raspberrypi.com, frequency
-management and thermal control.
+sensor `rpi_volt`. The firmware's `get_throttled` is not read, because the kernel then logs a
+backtrace. Sources: kernel.org, admin-guide/pm/cpufreq.rst, driver-api/thermal/sysfs-api.rst and
+hwmon/raspberrypi-hwmon.rst; raspberrypi.com, frequency management and thermal control.
 """
 
 import re
 import time
 from dataclasses import dataclass
-from os.path import basename, dirname
+from os.path import basename
 from pathlib import Path
 from typing import Final
 
@@ -21,10 +20,7 @@ from coeld.host.cpu.topology import CPU, little_cpus
 from coeld.host.small_files import ROOT, matching, number, text
 from coeld.wire.status_host import TOO_HOT, UNDER_VOLTAGE
 
-PI_THROTTLED: Final = "sys/devices/platform/soc*/soc*:firmware/get_throttled"
-"""The folders' names hold an address from the Raspberry Pi 5 on."""
-PI_NAMES: Final = (UNDER_VOLTAGE, "clock capped", "throttled", "soft temperature limit")
-"""Names the flags by bit, from 0."""
+PI_VOLTAGE: Final = "rpi_volt"
 PI_LIMIT_CELSIUS: Final = 80
 """The Pi's firmware lowers the clock from this temperature on. The kernel has no trip point for
 it."""
@@ -39,6 +35,8 @@ and for at least this long. Shorter spikes occur at any temperature."""
 UNREAD: Final = -1 << 30
 SANE_MC: Final = (-50_000, 200_000)
 """Bounds a plausible reading in millidegrees, since unconnected sensors report arbitrary values."""
+AMD_SENSORS: Final = ("k10temp", "zenpower")
+"""These hwmon sensors measure an AMD processor, which has no thermal zone."""
 SURFACE_ALERT: Final = "hot-surface-alert"
 """This Jetson cooling device only warns of a hot case and throttles nothing."""
 JUNCTION_ZONES: Final = ("tj-thermal", "tj-therm")
@@ -71,11 +69,11 @@ class HeatSensor:
         self._throttled_ms, self._read_s = _throttled_ms(root), time.monotonic()
         self._little = little_cpus(root)
         model = text(root / "sys/firmware/devicetree/base/model")  # a container hides it
-        self._is_pi = model.startswith("Raspberry Pi") or bool(_pi_voltage_sensors(root))
+        self._is_pi = model.startswith("Raspberry Pi") or bool(_hwmon(root, PI_VOLTAGE))
 
     def read(self) -> Heat:
         has_throttled = self._has_throttled()
-        complaints = pi_throttle_reasons(self._root)
+        complaints: tuple[str, ...] = (UNDER_VOLTAGE,) if _has_under_voltage(self._root) else ()
         celsius, where, limit = _hottest(self._root)
         allowed, full = self._mean_mhz("scaling_max_freq"), self._mean_mhz("cpuinfo_max_freq")
         pace = PI_UNDER_VOLTAGE_PACE if UNDER_VOLTAGE in complaints else 1.0
@@ -115,19 +113,14 @@ def allowed_mhz(root: Path = ROOT) -> int:
     return min(heat.clock_mhz, round(heat.clock_full_mhz * heat.firmware_pace))
 
 
-def pi_throttle_reasons(root: Path = ROOT) -> tuple[str, ...]:
-    """Returns the throttling flags that a Raspberry Pi's firmware reports now, if this is a Pi."""
-    flags = 0
-    for word in map(text, matching(root, PI_THROTTLED)):
-        flags |= int(word, 16) if re.fullmatch("(0x)?[0-9a-fA-F]+", word) else 0
-    for sensor in _pi_voltage_sensors(root):
-        flags |= number(f"{sensor}/in0_lcrit_alarm") & 1
-    return tuple(name for bit, name in enumerate(PI_NAMES) if flags >> bit & 1)
-
-
-def _pi_voltage_sensors(root: Path) -> list[str]:
+def _hwmon(root: Path, *names: str) -> list[str]:
+    """Return the folders of the hwmon sensors that have one of these names."""
     sensors = matching(root, "sys/class/hwmon/hwmon*")
-    return [sensor for sensor in sensors if text(f"{sensor}/name") == "rpi_volt"]
+    return [sensor for sensor in sensors if text(f"{sensor}/name") in names]
+
+
+def _has_under_voltage(root: Path) -> bool:
+    return any(number(f"{sensor}/in0_lcrit_alarm") for sensor in _hwmon(root, PI_VOLTAGE))
 
 
 def _pi_pace(celsius: int) -> float:
@@ -142,12 +135,15 @@ def _throttled_ms(root: Path) -> dict[str, int]:
 
 
 def _hottest(root: Path) -> tuple[int | None, str, int | None]:
-    """Returns the temperature, name and limit of the hottest thermal zone, or else hwmon sensor."""
-    zones = matching(root, "sys/class/thermal/thermal_zone*")
+    """Returns the temperature, name and limit of the hottest sensor: of an AMD processor's, or else
+    of the thermal zones, or else of all hwmon sensors."""
+    amd = _hwmon(root, *AMD_SENSORS)
+    zones = [] if amd else matching(root, "sys/class/thermal/thermal_zone*")
     found = [(number(f"{zone}/temp", UNREAD), text(f"{zone}/type"), zone) for zone in zones]
     found = found or [
-        (number(at, UNREAD), text(f"{dirname(at)}/name"), f"{at.removesuffix('input')}max")
-        for at in matching(root, "sys/class/hwmon/hwmon*/temp*_input")
+        (number(at, UNREAD), text(f"{sensor}/name"), f"{at.removesuffix('input')}max")
+        for sensor in amd or matching(root, "sys/class/hwmon/hwmon*")
+        for at in matching(sensor, "temp*_input")
     ]
     sane = [one for one in found if SANE_MC[0] <= one[0] <= SANE_MC[1]]
     if not sane:

@@ -1,8 +1,8 @@
 """Sensors on recorded trees of /sys and /proc. None of these machines was at hand.
 
 Formats: kernel.org (psi.rst, cgroup-v2.rst, admin-guide/pm/cpufreq.rst, thermal/sysfs-api.rst,
-ABI/testing/sysfs-class-power); raspberrypi.com (vcgencmd get_throttled, whose value the file
-shows); docs.nvidia.com (Jetson Linux developer guide, NVML API reference).
+ABI/testing/sysfs-class-power, hwmon/raspberrypi-hwmon.rst); docs.nvidia.com (Jetson Linux developer
+guide, NVML API reference).
 """
 
 import os
@@ -45,7 +45,8 @@ PI = {
     "sys/class/thermal/thermal_zone0/trip_point_0_temp": "110000\n",
     "sys/class/thermal/thermal_zone0/trip_point_1_type": "passive\n",
     "sys/class/thermal/thermal_zone0/trip_point_1_temp": "85000\n",
-    "sys/devices/platform/soc/soc:firmware/get_throttled": "50000\n",
+    "sys/class/hwmon/hwmon3/name": "rpi_volt\n",
+    "sys/class/hwmon/hwmon3/in0_lcrit_alarm": "0\n",
 }
 LAPTOP = {
     "sys/class/power_supply/AC/type": "Mains\n",
@@ -170,32 +171,34 @@ def test_a_configured_budget_holds_while_there_is_memory_and_a_measured_one_foll
 # ---- heat ----------------------------------------------------------------------------------
 
 
-def test_a_pi_that_was_throttled_once_is_not_and_one_that_is_runs_at_its_present_clock(
-    tmp_path: Path,
-) -> None:
+def test_a_pi_with_a_weak_power_supply_runs_at_its_present_clock(tmp_path: Path) -> None:
     tree(tmp_path, PI)
     calm = HeatSensor(tmp_path).read()
-    assert (calm.celsius, calm.where, calm.limit_celsius) == (61, "cpu-thermal", 85)
+    assert (calm.celsius, calm.where, calm.limit_celsius) == (61, "cpu-thermal", 80)
     assert (calm.clock_mhz, calm.clock_full_mhz, calm.complaints) == (2400, 2400, ())
-    tree(tmp_path, {"sys/devices/platform/soc/soc:firmware/get_throttled": "50005\n"})
+    tree(tmp_path, {"sys/class/hwmon/hwmon3/in0_lcrit_alarm": "1\n"})
     weak = HeatSensor(tmp_path).read()
-    assert weak.complaints == ("under-voltage", "throttled")
+    assert weak.complaints == ("under-voltage",)
     assert (weak.clock_mhz, weak.clock_full_mhz) == (1500, 2400)
 
 
-@pytest.mark.parametrize(
-    "files",
-    [
-        {"sys/devices/platform/soc@107c000000/soc@107c000000:firmware/get_throttled": "50001\n"},
-        {
-            "sys/class/hwmon/hwmon3/name": "rpi_volt\n",
-            "sys/class/hwmon/hwmon3/in0_lcrit_alarm": "1",
-        },
-    ],
-)
-def test_a_weak_power_supply_is_seen_on_every_pi(tmp_path: Path, files: dict[str, str]) -> None:
-    tree(tmp_path, PI | files)
-    assert HeatSensor(tmp_path).read().complaints == ("under-voltage",)
+def test_the_firmwares_flags_are_not_read_since_the_kernel_logs_a_backtrace(tmp_path: Path) -> None:
+    tree(tmp_path, PI | {"sys/devices/platform/soc/soc:firmware/get_throttled": "50005\n"})
+    assert HeatSensor(tmp_path).read().complaints == ()
+
+
+def test_an_amd_processor_goes_before_the_thermal_zones_of_other_parts(tmp_path: Path) -> None:
+    files = {
+        "thermal/thermal_zone0/type": "iwlwifi_1\n",
+        "thermal/thermal_zone0/temp": "38000\n",
+        "hwmon/hwmon0/name": "nvme\n",
+        "hwmon/hwmon0/temp1_input": "99000\n",
+        "hwmon/hwmon1/name": "k10temp\n",
+        "hwmon/hwmon1/temp1_input": "95000\n",
+    }
+    tree(tmp_path / "sys/class", files)
+    heat = HeatSensor(tmp_path).read()
+    assert (heat.celsius, heat.where, heat.limit_celsius) == (95, "k10temp", None)
 
 
 def test_the_kernels_own_limit_is_a_mean_over_the_cores(tmp_path: Path) -> None:
