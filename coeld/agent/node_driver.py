@@ -76,14 +76,14 @@ class NodeDriver:
             self._parts.node.show(view)
             self._parts.reach.observe(view.devices.present)
             for effect in effects:
-                await self._perform(effect)
+                self._perform(effect)
             if (reading_s := READING_SHARE * (time.monotonic() - began_s)) >= TIMER_S:
                 await asyncio.sleep(reading_s)
 
-    async def leave(self) -> None:
+    def leave(self) -> None:
         """Tell the swarm that this device leaves."""
         for effect in self._parts.core.leave():
-            await self._perform(effect)
+            self._perform(effect)
 
     async def _next_event(self) -> Event:
         """Return the next event, or Tick if the node's deadline comes first."""
@@ -97,16 +97,16 @@ class NodeDriver:
         except TimeoutError:
             return Tick()
 
-    async def _perform(self, effect: Effect) -> None:
+    def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Report | Connect | Disconnect | AssignSlot | LoadLots | SaveRelapses):
             self.changed.set()
         if isinstance(effect, Publish | Send):
             self._parts.gossip.note(effect.message)
         match effect:
             case Publish(message):
-                await self._bus.publish(message)
+                self._bus.publish(message)
             case Send(to, message):
-                await self._bus.send(to, message)
+                self._bus.send(to, message)
             case Connect(node, host, port):
                 self._bus.connect(node, host, port)
             case Disconnect(node):

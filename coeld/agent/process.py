@@ -199,13 +199,13 @@ class Agent:
         """Publish this device's state for Home Assistant on the external brokers."""
         while True:
             for topic, text in self._home.messages(await reporter.status()).items():
-                await self._parts.bus.publish_home_assistant(topic, text)
+                self._parts.bus.publish_home_assistant(topic, text)
             await asyncio.sleep(HOME_S)
 
-    async def _retire(self, device: str) -> None:
+    def _retire(self, device: str) -> None:
         """Delete a device from Home Assistant; "" is this one."""
         for topic, text in self._home.removal(device or self._parts.identity.node).items():
-            await self._parts.bus.publish_home_assistant(topic, text)
+            self._parts.bus.publish_home_assistant(topic, text)
 
 
 def up(config: Config, engine_command: tuple[str, ...] = ENGINE_COMMAND) -> None:
@@ -321,7 +321,7 @@ async def _hand_over(parts: Parts) -> None:
 async def _announce_departure(device: LocalDevice, driver: NodeDriver) -> None:
     if device.stop.is_set():  # after STOPPING, systemd would end a daemon that only restarts
         notify("STOPPING=1")
-    await driver.leave()
+    driver.leave()
     await asyncio.sleep(GOODBYE_S)
 
 

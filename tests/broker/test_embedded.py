@@ -52,7 +52,7 @@ def test_two_devices_hear_each_other_although_only_one_knows_the_other() -> None
     async def scenario() -> None:
         async with linked_pair() as (one, two):
             heard = one.messages(two)
-            await two.bus.send(one.node, two.beat())
+            two.bus.send(one.node, two.beat())
             await one.until(lambda: one.messages(two) > heard)
             assert two.bus.status().links[0].node == one.node
 
@@ -73,7 +73,7 @@ def test_a_device_with_an_older_version_or_level_is_named_and_not_understood(
                 delta = encode(Delta("test", old.node, 1, (record,)))
                 named = IncompatibleDevice(old.node, "kitchen pi", "127.0.0.1", version)
                 while two.bus.status().older != [named]:
-                    await old.bus._post(topic, bytes((version,)) + delta[1:])
+                    old.bus._post(topic, bytes((version,)) + delta[1:])
                     await asyncio.sleep(0.02)
                 assert two.messages(old) == 0
                 assert two.bus.status().malformed == {}
@@ -97,7 +97,7 @@ def test_a_device_that_speaks_a_newer_version_is_listed_until_both_speak_the_sam
             named = IncompatibleDevice(new.node, "attic", "127.0.0.1", VERSION + 1, "9.0.0+g1a")
             async with asyncio.timeout(WAIT_S):
                 while two.bus.status().newer != [named]:
-                    await new.bus._post(topic, bytes((VERSION + 1,)) + delta[1:])
+                    new.bus._post(topic, bytes((VERSION + 1,)) + delta[1:])
                     await asyncio.sleep(0.02)
             assert two.messages(new) == 0
             assert (two.bus.status().older, two.bus.status().malformed) == ([], {})
@@ -114,7 +114,7 @@ def test_a_burst_of_a_thousand_messages_arrives_whole() -> None:
         async with linked_pair() as (one, two):
             two.heard.clear()
             for number in range(1000):
-                await one.bus.publish(one.beat(1000 + number))
+                one.bus.publish(one.beat(1000 + number))
             burst = [1000 + number for number in range(1000)]
             await two.until(lambda: two.messages(one) >= 1000)
             found = [e.message.incarnation for e in two.heard if isinstance(e, MessageReceived)]
@@ -168,7 +168,7 @@ def test_stopping_is_quick_even_while_a_neighbour_is_out_of_reach(
             refusing.bind(("127.0.0.1", 0))
             seeds = (silent.getsockname()[:2], refusing.getsockname()[:2])
             async with asyncio.timeout(60), Station(1, seeds=seeds).on_air() as one:
-                await one.bus.publish(one.beat())
+                one.bus.publish(one.beat())
                 await asyncio.sleep(0.2)
                 assert [link.up for link in one.bus.status().links].count(False) >= 2
 
@@ -263,7 +263,7 @@ def test_thousands_of_random_packets_at_the_port_harm_nobody() -> None:
                 writer.transport.abort()
             assert rss_bytes() - before < GROWTH_BYTES_MAX
             two.heard.clear()
-            await one.bus.publish(one.beat(77))
+            one.bus.publish(one.beat(77))
             await two.until(lambda: two.messages(one) > 0)
             assert not two.lost(one)
 
@@ -293,7 +293,7 @@ def test_nobody_misses_a_message_because_others_come_and_go(
                 ]
                 sent = 0
                 while not all(guest.done() for guest in guests):
-                    await one.bus.publish(one.beat(sent))
+                    one.bus.publish(one.beat(sent))
                     sent += 1
                     await asyncio.sleep(0.001)
             await two.until(lambda: two.messages(one) == sent)
@@ -415,7 +415,7 @@ def test_two_names_of_one_neighbour_end_as_one_link() -> None:
                 assert len(two.bus.status().links) == 2
                 async with asyncio.timeout(WAIT_S):
                     while len(two.bus.status().links) > 1:  # heartbeats tell whose a link is
-                        await one.bus.publish(one.beat())
+                        one.bus.publish(one.beat())
                         await asyncio.sleep(0.02)
                 assert two.bus.status().links[0].host == "127.0.0.1"
 

@@ -111,7 +111,7 @@ def test_states_are_not_retained_and_an_old_retained_one_is_deleted(tmp_path: Pa
         async with Station(1, brokers=[broker_at(broker.url)]).on_air() as one:
             await until_async(lambda: one.bus.status().links[0].up)
             for topic in state, config:
-                await one.bus.publish_home_assistant(topic, "{}")
+                one.bus.publish_home_assistant(topic, "{}")
             await kept(broker.port, config)
         return await retained(broker.port)
 

@@ -68,7 +68,7 @@ def test_a_device_is_named_until_its_record_is_accepted() -> None:
         delta = Delta("test", one.node, 1, (DeviceRecord(one.node, 1, 1, name, level=LEVEL),))
         async with asyncio.timeout(WAIT_S):
             while (one.node in two.bus.status().ignored) != is_ignored:
-                await one.bus.send(two.node, delta)
+                one.bus.send(two.node, delta)
                 await asyncio.sleep(0.02)
 
     async def scenario() -> None:

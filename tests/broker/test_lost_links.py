@@ -148,7 +148,7 @@ def test_a_new_link_is_closed_only_after_its_device_has_had_time_to_send(
             monkeypatch.setattr("coeld.agent.bus.mqtt.LINGER_S", math.inf)
             one.bus.disconnect(two.node)
             before = one.messages(two)
-            await two.bus.publish(two.beat())
+            two.bus.publish(two.beat())
             await until_async(lambda: one.messages(two) > before or two.lost(one))
             assert not two.lost(one)
             monkeypatch.setattr("coeld.agent.bus.mqtt.LINGER_S", 0)

@@ -71,7 +71,7 @@ async def send_both_ways(one: Station, two: Station, numbers: Sequence[int]) -> 
     """Return how many messages each has then received from the other, and the repeats dropped."""
     for sender, receiver in (one, two), (two, one):
         for number in numbers:
-            await sender.bus.publish(sender.beat(number))
+            sender.bus.publish(sender.beat(number))
         last = MessageReceived(sender.node, sender.beat(numbers[-1]))
         await receiver.until(partial(contains, receiver.heard, last))
     repeated = one.bus.status().repeated + two.bus.status().repeated
@@ -102,7 +102,7 @@ def test_a_device_at_both_bridged_brokers_drops_what_comes_twice(
             await until_async(lambda: all(link.up for link in two.bus.status().links))
             before = two.messages(one)
             for number in range(100):
-                await one.bus.publish(one.beat(2 + number))
+                one.bus.publish(one.beat(2 + number))
             await two.until(lambda: two.messages(one) >= before + 100)
             await until_async(lambda: two.bus.status().repeated >= 100)
             assert two.messages(one) == before + 100
@@ -121,7 +121,7 @@ def test_a_broker_that_freezes_keeps_nobody_from_the_other(
             frozen.process.send_signal(signal.SIGSTOP)
             before = two.messages(one)
             for number in range(200):
-                await one.bus.publish(one.beat(1000 + number))
+                one.bus.publish(one.beat(1000 + number))
             up = [link.up for link in one.bus.status().links]
             assert up == [True, True], "publishing waited until the frozen broker timed out"
             await two.until(lambda: two.messages(one) >= before + 200)

@@ -89,5 +89,5 @@ async def linked(*stations: Station) -> None:
         pairs = [(a, b) for a in stations for b in stations if a is not b]
         while not all(a.messages(b) for a, b in pairs):
             for station in stations:
-                await station.bus.publish(station.beat())
+                station.bus.publish(station.beat())
             await asyncio.sleep(0.02)

@@ -60,7 +60,7 @@ class Device:
             asyncio.Event(),
         )
 
-        async def retire(_device: str) -> None:
+        def retire(_device: str) -> None:
             """There is no Home Assistant."""
 
         self.members = Membership(

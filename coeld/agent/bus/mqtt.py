@@ -162,13 +162,13 @@ class ControlBus:
             await asyncio.sleep(aligned_delay_s(SEED_CHECK_S))
             collector.poll(self._clock())
 
-    async def publish(self, message: Message) -> None:
+    def publish(self, message: Message) -> None:
         self._post(self._topics.everybody(self._me), encode(message))
 
-    async def send(self, to: NodeId, message: Message) -> None:
+    def send(self, to: NodeId, message: Message) -> None:
         self._post(self._topics.one(to, self._me), encode(message))
 
-    async def publish_home_assistant(self, topic: str, text: str) -> None:
+    def publish_home_assistant(self, topic: str, text: str) -> None:
         """Publish for Home Assistant on the user's brokers. Only discovery topics are retained: a
         retained state would revive a dead device whenever Home Assistant restarts. With
         swarm.home_assistant off, this only deletes what a broker has retained, once."""

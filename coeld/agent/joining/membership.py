@@ -10,7 +10,7 @@ Only users of the unix socket may ask for any of this, except that an owner's ke
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -73,7 +73,7 @@ class Membership:
         config: Config,
         restart: Callable[[], None],
         others: Callable[[], list[DeviceRecord]],
-        retire: Callable[[str], Awaitable[None]],
+        retire: Callable[[str], None],
         clocks: Callable[[], Sequence[float]],
     ) -> None:
         """`name` is this device's. `restart` restarts the agent after it has joined or left.
@@ -234,7 +234,7 @@ class Membership:
         if session:
             await self.exchange.say_farewell(present, without_member(table, session.me))
         if not state.config.swarm.brokers:  # with brokers of its own it stays visible
-            await self._retire("")
+            self._retire("")
         await flush_state_writes()
         state.restart()
         return {"swarm": key.name}
@@ -253,7 +253,7 @@ class Membership:
         present = state.present()
         staying = [device for device in present if device.origin not in leaving]
         for device in filter(None, devices):
-            await self._retire(device)
+            self._retire(device)
         await self.exchange.call(staying, rekeying=True)
 
         session, key = self._encrypted()
