@@ -1,6 +1,6 @@
-"""Remembers the speeds that real passes have shown, so that they outlast a power cut.
+"""Remembers the speeds, links and workloads that real work has shown, across a power cut.
 
-The file is a cache: without it, the device begins with its calibration.
+The file is a cache: without it, the device begins with its calibration and probes.
 """
 
 import asyncio

@@ -17,18 +17,17 @@ twice.
 """
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from statistics import geometric_mean, median, median_low
 from typing import Final
 
 from coeld.ids import ModelHash
 from coeld.sizing.facts import FULL_PACE
-from coeld.swarm.events import Effect, SaveSpeeds
 from coeld.swarm.perception.gossiping import Perception
 from coeld.swarm.perception.thresholds import moved
 from coeld.swarm.slot import Slot
 from coeld.wire.copying import updated
-from coeld.wire.delivery import NO_DELIVERY, PERCENT_MAX, Delivery, LearnedSpeed, LearnedSpeeds
+from coeld.wire.delivery import NO_DELIVERY, PERCENT_MAX, Delivery, LearnedSpeed
 from coeld.wire.health import GOOD_SERVICE_S
 from coeld.wire.ipc.node import PassesTimed
 from coeld.wire.records import DeviceRecord
@@ -166,26 +165,21 @@ class DeliveredSpeeds:
     def __init__(self, perception: Perception, slots: Sequence[Slot]) -> None:
         self._perception, self._slots = perception, slots
         self._calibrated = 0, 0
-        self._saved = LearnedSpeeds()
-        self._hardware = ""
         self._models: dict[ModelHash, ModelSpeeds] = {}
         self.due = NEVER
         """`update` must be called at this time, even if no record changes."""
 
-    def restore(self, saved: LearnedSpeeds) -> None:
-        self._saved, self._hardware = saved, saved.hardware
-        self._models = {model: ModelSpeeds(each) for model, each in saved.models.items()}
+    def restore(self, saved: Mapping[ModelHash, tuple[LearnedSpeed, LearnedSpeed]]) -> None:
+        self._models = {model: ModelSpeeds(each) for model, each in saved.items()}
 
     def as_calibrated(self, record: DeviceRecord) -> DeviceRecord:
         return updated(
             record, kernel_mb_per_s=self._calibrated[0], row_mb_per_s=self._calibrated[1]
         )
 
-    def calibrate(self, record: DeviceRecord, hardware: str) -> DeviceRecord:
+    def calibrate(self, record: DeviceRecord) -> DeviceRecord:
         """Take the calibrated speeds from this record, and return it with the offered ones."""
         self._calibrated = record.kernel_mb_per_s, record.row_mb_per_s
-        if hardware and hardware != self._hardware:
-            self._hardware, self._models = hardware, {}
         return self._corrected(record)
 
     def add(self, timed: PassesTimed, now: float) -> bool:
@@ -199,8 +193,8 @@ class DeliveredSpeeds:
             is_news |= bool(timed.prefill_mb_per_s) and speeds.prefill.add(timed.prefill_mb_per_s)
         return is_news
 
-    def update(self, now: float) -> list[Effect]:
-        """Advertise the present offer, and have what was learned saved if it has changed."""
+    def update(self, now: float) -> None:
+        """Advertise the present offer."""
         is_slowed, calibrated = self._perception.me.pace != FULL_PACE, self._divisors()
         others = {self._of(model): found for model, found in self._others().items()}
         for speeds in self._models.values():
@@ -211,7 +205,6 @@ class DeliveredSpeeds:
                 delivery = self._of(model_hash).delivery(calibrated)
                 slot.advertise(updated(slot.record, delivery=delivery), urgent=False)
         self._perception.advertise(self._corrected(self._perception.me))
-        return self._save()
 
     def _divisors(self) -> tuple[int, int]:
         """A speed that is not calibrated counts as 1, and is not offered."""
@@ -249,10 +242,6 @@ class DeliveredSpeeds:
             row_mb_per_s=self._calibrated[1] and prefill,
         )
 
-    def _save(self) -> list[Effect]:
+    def learned(self) -> dict[ModelHash, tuple[LearnedSpeed, LearnedSpeed]]:
         learned = {name: (m.decode.learned, m.prefill.learned) for name, m in self._models.items()}
-        learned = {name: each for name, each in learned.items() if each != UNMEASURED}
-        if learned == self._saved.models:
-            return []
-        self._saved = LearnedSpeeds(self._hardware, learned)
-        return [SaveSpeeds(self._saved)]
+        return {name: each for name, each in learned.items() if each != UNMEASURED}

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from coeld.ids import NodeId
 from coeld.sizing.facts import FULL_PACE, NodeConfig, Pace
 from coeld.swarm.delivered import DeliveredSpeeds
-from coeld.swarm.deployment.fleet import LAN
+from coeld.swarm.delivered_links import DeliveredLinks
 from coeld.swarm.deployment.target_speeds import SpeedPredictor
 from coeld.swarm.events import (
     Admission,
@@ -35,6 +35,7 @@ from coeld.swarm.events import (
     RelapsesRead,
     Report,
     ResourcesSampled,
+    SaveSpeeds,
     SlotEvent,
     SpeedsRead,
     StorageChecked,
@@ -50,11 +51,13 @@ from coeld.swarm.models.fallbacks import Fallbacks
 from coeld.swarm.models.residency import Residency
 from coeld.swarm.node_status import describe
 from coeld.swarm.perception.gossiping import Perception
-from coeld.swarm.perception.thresholds import Squeeze, with_links, with_resources
+from coeld.swarm.perception.thresholds import Squeeze, with_resources
 from coeld.swarm.perception.workload import WorkloadMeter
+from coeld.swarm.saved_workloads import SavedWorkloads
 from coeld.swarm.slot import Slot
 from coeld.swarm.view import NodeView
 from coeld.wire.copying import updated
+from coeld.wire.delivery import LearnedSpeeds
 from coeld.wire.demand import Priority
 from coeld.wire.health import FAULTS, HealthTable, RelapseRecord
 from coeld.wire.ipc.node import (
@@ -62,6 +65,7 @@ from coeld.wire.ipc.node import (
     CallFailed,
     HealthChanged,
     KvMemoryChanged,
+    LinkTimed,
     PassesTimed,
     SelfTestEnded,
     SetHealth,
@@ -93,6 +97,9 @@ class Node:
         self.residency = Residency(Fallbacks(SpeedPredictor), config.idle_s or NEVER)
         self.slots = [Slot(self.perception, 0, config)]
         self._speeds = DeliveredSpeeds(self.perception, self.slots)
+        self._links = DeliveredLinks(self.perception, self.slots)
+        self._workloads = SavedWorkloads(self.slots)
+        self._saved, self._hardware = LearnedSpeeds(), ""
         self.relapses = Relapses()
         self._probation = Probation(self.perception, self.relapses, self.slots)
         self._submissions = SubmissionLog(self.perception)
@@ -258,12 +265,29 @@ class Node:
 
     def _decide(self, now: float) -> None:
         self._decided = self._change_counts()  # its own changes cause one more decision
-        self._out += self._speeds.update(now)
+        self._speeds.update(now)
+        self._links.update(now)
+        self._workloads.restore()
         self._reside(now)
         self._place(now)
         if self._reside(now):  # requests may begin as soon as the routes are complete
             self._place(now)
-        self._decide_at = min(self.residency.due, self._speeds.due, *(s.due for s in self.slots))
+        self._save_learned()
+        timers = self.residency.due, self._speeds.due, self._links.due
+        self._decide_at = min(*timers, *(slot.due for slot in self.slots))
+
+    def _save_learned(self) -> None:
+        links, workloads = self._links.learned, self._workloads.learned()
+        learned = LearnedSpeeds(self._hardware, self._speeds.learned(), links, workloads)
+        if learned != updated(self._saved, hardware=self._hardware):
+            self._saved = learned
+            self._out.append(SaveSpeeds(learned))
+
+    def _restore_learned(self, saved: LearnedSpeeds) -> None:
+        self._hardware = saved.hardware
+        self._speeds.restore(saved.models)
+        self._links.restore(saved.links)
+        self._workloads.saved = saved.workloads
 
     def _place(self, now: float) -> None:
         over = [slot for slot in self.slots if len(self.slots) > 1 and slot.exceeds_share]
@@ -337,6 +361,9 @@ class Node:
             self.health.merge(event.finding)
         if isinstance(event, Tick | HealthChanged):
             return
+        if isinstance(event, LinkTimed):
+            self._decided = None if self._links.add(event, now) else self._decided
+            return
         if isinstance(event, PassesTimed):
             self._decided = None if self._speeds.add(event, now) else self._decided
             return
@@ -365,7 +392,8 @@ class Node:
                 self.health = HealthTable(me.origin, NEVER, lambda: self._now - self._set_back_s)
                 self.health.on_change = lambda finding: self._out.append(SetHealth(finding))
             case SpeedsRead(speeds):
-                self._speeds.restore(speeds)
+                self._saved = speeds
+                self._restore_learned(speeds)
             case NeighbourLost(node):
                 self.perception.lost(node, now)
             case BrokersReached(reached):
@@ -386,21 +414,20 @@ class Node:
             case CallFailed(node):
                 self.perception.membership.suspect(node, now, "a forward pass with it failed")
             case ResourcesSampled(resources, is_importing):
+                if resources.hardware not in ("", self._hardware):
+                    self._restore_learned(LearnedSpeeds(resources.hardware))
                 budget_bytes = self.squeeze.budget(resources, now)
                 pace = self._pace.update(resources.pace, now, is_importing, self._is_planned_slow())
                 pace = self._checked_pace(pace)
                 record = with_resources(self._speeds.as_calibrated(me), resources, budget_bytes)
-                record = self._speeds.calibrate(updated(record, pace=pace), resources.hardware)
+                record = self._speeds.calibrate(updated(record, pace=pace))
                 self.perception.advertise(record, urgent=pace != me.pace)
             case ClockRead(unix_s):
                 self.perception.clocks.read(unix_s, now)
                 record = updated(me, clock_ahead_s=self.perception.clocks.ahead_s)
                 self.perception.advertise(record, urgent=False)
             case LinksMeasured(links):
-                swarms = filter(None, (slot.swarm for slot in self.slots))
-                nodes = {node for swarm in swarms for node in swarm.records}
-                measured = with_links(me, links, nodes, LAN)
-                self.perception.advertise(measured, urgent=measured.probed != me.probed)
+                self._links.probed(links)
             case KvMemoryChanged(lacks_kv_memory):
                 self.perception.advertise(updated(me, lacks_kv_memory=lacks_kv_memory))
             case SelfTestEnded(passed) if self.health:

@@ -21,9 +21,9 @@ from msgspec import Meta, Struct
 from coeld.ids import NodeId
 from coeld.sizing.context import SpillFault
 from coeld.sizing.facts import FULL_PACE, UNSHARED, CoreShare, GpuOffer, Pace
-from coeld.sizing.lot_sets import MODEL_LOTS_MAX
+from coeld.sizing.lot_sets import MODEL_LOTS_MAX, from_bytes
 from coeld.sizing.readings import NO_READINGS, Readings
-from coeld.wire.delivery import Delivery
+from coeld.wire.delivery import Delivery, LinkDelivery
 from coeld.wire.demand import COUNTER_MAX as COUNTER_MAX
 from coeld.wire.demand import (
     MODELS_MAX,
@@ -97,7 +97,7 @@ class MeasuredLink(NamedTuple):
 
     node: Node
     rtt_us: Annotated[int, Meta(ge=1, le=RTT_US_MAX)]
-    """It covers the network alone, kernel to kernel, in a quiet moment."""
+    """Probes cover the network alone, in a quiet moment. In a record, real work corrects it."""
     rtt_p99_us: Annotated[int, Meta(ge=1, le=RTT_US_MAX)]
     mb_per_s: Annotated[int, Meta(ge=1, le=MB_PER_S_MAX)]
     """Large transfers reach this. It is 0 until a burst has been measured."""
@@ -262,7 +262,7 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     offload_mb_per_s: Counter = 0
     """This is `disk_mb_per_s`, rounded to steps."""
     links: Annotated[tuple[MeasuredLink, ...], Meta(max_length=LINKS_MAX)] = ()
-    """These links differ from the assumed LAN. They are rounded to steps and sorted by device."""
+    """These links differ from the assumed LAN. They are sorted by device."""
     probed: bool = False
     """It has measured its links to all devices that were present."""
 
@@ -324,9 +324,15 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
     """A further measured number belongs in here."""
     clock_ahead_s: Annotated[int, Meta(ge=-COUNTER_MAX, le=COUNTER_MAX)] = 0
     """Its clock is this far ahead of the others; see coeld.swarm.perception.clocks."""
+    link_delivery: LinkDelivery | None = None
 
     def can_read(self, model: Installed) -> bool:
         return model.store_format <= self.store_format_max
+
+    @property
+    def is_loading(self) -> bool:
+        """Return whether it is loading weights, which may come through its links."""
+        return any(from_bytes(each.serving).bit_count() < each.claimed for each in self.models)
 
     @property
     def relapses(self) -> RelapseRecord:
@@ -338,7 +344,8 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
         room = self.memory_budget_bytes, self.offload_bytes, self.offload_mb_per_s
         limits = self.sparing, self.requantize_off, self.spans_off, self.relapses
         models = [model.market() for model in self.models]
-        return self.incarnation, speeds, self.pace, room, limits, self.links, self.probed, models
+        links = self.links, self.probed, self.link_delivery
+        return self.incarnation, speeds, self.pace, room, limits, links, models
 
     def supply(self) -> tuple[object, ...]:
         """Return the values that routes, broker links and version switches depend on."""

@@ -47,7 +47,14 @@ from coeld.wire.ipc.commands import (
 )
 from coeld.wire.ipc.kernels import Kernels
 from coeld.wire.ipc.link import parse_event
-from coeld.wire.ipc.node import CallFailed, HealthChanged, KvMemoryChanged, SelfTestEnded, SetHealth
+from coeld.wire.ipc.node import (
+    CallFailed,
+    HealthChanged,
+    KvMemoryChanged,
+    LinkTimed,
+    SelfTestEnded,
+    SetHealth,
+)
 from coeld.wire.ipc.options import ENGINE_COMMAND, EngineOptions
 from coeld.wire.ipc.stats import EngineStats
 from coeld.wire.records import MeasuredLink
@@ -353,7 +360,7 @@ class EngineClient:
                 answered.set()
             case EngineStats():
                 raise FrameError("stats came that nobody has asked for")
-            case SelfTestEnded() | KvMemoryChanged() | CallFailed():
+            case SelfTestEnded() | KvMemoryChanged() | CallFailed() | LinkTimed():
                 self._emit(event)
             case events.KernelsMeasured(kernels):
                 self._set_kernels(kernels)

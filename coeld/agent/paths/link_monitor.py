@@ -17,7 +17,6 @@ from coeld.agent.support.tasks import EARLY_S, wait_at_most
 from coeld.host.async_tcp import connect
 from coeld.host.tcp import Address, tcp_info
 from coeld.ids import NodeId
-from coeld.sizing.lot_sets import from_bytes
 from coeld.wire.records import LINKS_MAX, DeviceRecord, MeasuredLink
 
 CONNECT_S: Final = 0.5
@@ -61,7 +60,7 @@ class LinkMonitor:
         before, self._links = self._links, {}
         for peer in sorted(peers, key=lambda each: each.origin)[:LINKS_MAX]:
             link = self._links[peer.origin] = before.get(peer.origin) or _WatchedLink(peer)
-            link.peer, link.loading = peer, _is_loading(me) or _is_loading(peer)
+            link.peer, link.loading = peer, me.is_loading or peer.is_loading
         self._wake.set()
 
     def doubt(self, node: NodeId) -> None:
@@ -117,7 +116,3 @@ class LinkMonitor:
             if meter.wants_burst(worked_at_s, self._clock()):
                 rate = await asyncio.to_thread(probes.bandwidth, sock, self._burst_header)
                 meter.delivered(rate, self._clock())
-
-
-def _is_loading(device: DeviceRecord) -> bool:
-    return any(from_bytes(each.serving).bit_count() < each.claimed for each in device.models)

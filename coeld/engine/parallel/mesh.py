@@ -28,7 +28,7 @@ import weakref
 from collections.abc import Sequence
 from functools import reduce
 from itertools import pairwise
-from operator import or_
+from operator import or_, sub
 
 import numpy as np
 from msgspec.structs import replace
@@ -43,6 +43,7 @@ from coeld.engine.model.runner import Runner
 from coeld.engine.parallel.transport.channel import GroupChannel, Meetings
 from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.transport.frames import GroupPlan
+from coeld.engine.parallel.transport.link_timer import DECODE_ROWS, LinkTimer, Waits
 from coeld.engine.parallel.waits import PassTime, Wait
 from coeld.host.cgroups import cpu_cores
 from coeld.sizing.lot_sets import LotSet, from_bytes, lot_runs, to_bytes
@@ -138,6 +139,8 @@ class Mesh:
         group.spin_us, group.preload_bytes, group.spin_misses = *wait, 0
         group.has_cpu_quota = self._quota > 0
         group.since_us = now_us = time.monotonic_ns() // 1000
+        group.ended_us = 0
+        self._counted = self._counts()
         self._began = now_us, self.busy_us(self.rank), time.process_time() if self._quota else 0.0
         return args
 
@@ -151,6 +154,29 @@ class Mesh:
         for channel in self.channels:
             channel.raise_fault()
         return PassTime(time.monotonic_ns() // 1000 - began_us, self.busy_us(self.rank) - busy_us)
+
+    def time_links(self, timer: LinkTimer, rows: int, took: PassTime) -> None:
+        """Add the pass that has just ended. The kernels time a decode pass's messages. A prompt's
+        overlap with computing, so only the part of the pass counts that no rank has computed."""
+        exchanges, sent_bytes, *busy_us = map(sub, self._counts(), self._counted)
+        for rank, member in enumerate(self.channels[0].members):
+            if rows < DECODE_ROWS:
+                wait_us, messages = member.delay_us, member.delays
+            else:
+                wait_us, messages = took.total_us - max(busy_us), exchanges
+            member.delay_us = member.delays = 0
+            if exchanges and messages and rank != self.rank:
+                waits = Waits(messages, wait_us, sent_bytes * messages // exchanges)
+                timer.add(self._plan.ranks[rank].node, rows, waits, is_all_reduce=True)
+
+    def _counts(self) -> tuple[int, ...]:
+        """Return the exchanges, the sent bytes and each rank's compute time so far."""
+        groups = [channel.group for channel in self.channels]
+        return (
+            sum(group.exchange for group in groups),
+            sum(group.sent_bytes for group in groups),
+            *map(self.busy_us, range(len(self.held))),
+        )
 
     def busy_us(self, rank: int) -> int:
         return sum(channel.members[rank].busy_us for channel in self.channels)

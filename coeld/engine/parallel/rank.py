@@ -277,6 +277,7 @@ class Rank:
         busy_ns = time.monotonic_ns() - began_ns
         if self._mesh:
             took = self._mesh.end()
+            self._mesh.time_links(self._local.peers.link_timer, rows, took)
             busy_ns = 1000 * took.busy_us
             if batch.trial is not None:
                 waits.record(rows, batch.trial, took)

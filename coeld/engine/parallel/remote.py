@@ -22,6 +22,7 @@ from coeld.engine.model.batch import (
 from coeld.engine.model.progress import PROGRESS
 from coeld.engine.parallel.rank import Local
 from coeld.engine.parallel.transport import frames
+from coeld.engine.parallel.transport.link_timer import Waits
 from coeld.errors import FrameError, NotFinite, Overflowed, PeerError
 from coeld.wire.layout import StageBlocks, leader
 
@@ -106,6 +107,8 @@ class RemoteStage:
             out = frames.unpack_rows(reply.output, rows, shape.residual_width)
         except NotFinite as exc:
             raise Overflowed(str(exc), self._peer.node) from exc
+        if started_s >= self._replied_s:  # it has not waited behind another batch
+            self._time_link(sent, reply, started_s)
         started_s = max(started_s, self._replied_s)
         self._replied_s = time.monotonic()
         self._account(sent, reply, usage, self._replied_s - started_s, batch.error)
@@ -117,6 +120,14 @@ class RemoteStage:
             usage.trunk_s += time.monotonic() - self._replied_s
         usage.gpu_passes += reply.gpu or self._runner.gpu.calls > gpu_calls
         return out
+
+    def _time_link(
+        self, sent: frames.Activations, reply: frames.PeerReply, started_s: float
+    ) -> None:
+        assert reply.output is not None
+        wait_us = round((time.monotonic() - started_s) * 1e6) - reply.computed_us
+        waits = Waits(1, wait_us, len(sent.data) + len(reply.output.data))
+        self._peers.link_timer.add(self._peer.node, sent.rows, waits, is_all_reduce=False)
 
     def _account(
         self,

@@ -307,6 +307,7 @@ class EngineSlot:
         trust, accounts = services.trust, services.server.accounts
         introduction = Introduction(options.swarm, manifest.hash, options.node, trust, accounts)
         peers = Peers(introduction, services.health.deadline_s, services.paths, services.health)
+        peers.link_timer.on_timed = self._send
         with pausing(self._send):  # a vocabulary may be read
             return OpenModel(
                 manifest,

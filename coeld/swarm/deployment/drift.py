@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from coeld.ids import NodeId
@@ -21,6 +22,7 @@ SEARCHERS_MAX: Final = 8
 SLOWED_GAIN_PERCENT: Final = 10
 """This replaces DRIFT_GAIN_PERCENT after a holder's lasting slowdown, or once real passes show
 that the devices differ from what the layout was planned for. Neither is noise."""
+LINK_TRIAL: Final = Trigger("slow links get another chance")
 
 
 class DriftDetector:
@@ -80,7 +82,8 @@ def _delay_s(swarm: Swarm, bidding: Fleet, fleet: Fleet, layout: Layout) -> floa
     is_slowed = any(fleet.devices[node].pace.lasting for node in changed)
     corrections = _corrections(swarm, fleet, layout).values()
     is_uneven = max(corrections, default=1) > EQUAL_WITHIN * min(corrections, default=1)
-    gain_percent = SLOWED_GAIN_PERCENT if is_slowed or is_uneven else DRIFT_GAIN_PERCENT
+    is_measured = is_slowed or is_uneven or _slowed_by_links(swarm, fleet, layout)
+    gain_percent = SLOWED_GAIN_PERCENT if is_measured else DRIFT_GAIN_PERCENT
     much_cheaper = best.price_ns < present_ns * (100 - gain_percent) // 100
     restores_weights = _is_degraded(layout) and not _is_degraded(best)
     if not (much_cheaper or restores_weights):
@@ -106,10 +109,30 @@ def _cause(swarm: Swarm, fleet: Fleet, layout: Layout) -> Trigger:
     node = max(distances, key=distances.__getitem__, default=None)
     delivery = node and swarm.records[node].model.delivery
     if not (node and delivery) or distances[node] <= math.log(EQUAL_WITHIN):
-        return DRIFT
+        return _link_cause(swarm, fleet, layout)
     if delivery.is_on_trial:
         return Trigger("{} gets another chance", node)
     return Trigger(f"{{}} decodes at {delivery.decode_percent} % of its calibrated speed", node)
+
+
+def _link_cause(swarm: Swarm, fleet: Fleet, layout: Layout) -> Trigger:
+    if node := _slowed_by_links(swarm, fleet, layout):
+        return Trigger("the links of {} are slower in real work than in probes", node)
+    deliveries = (swarm.records[node].device.link_delivery for node in fleet.devices)
+    return LINK_TRIAL if any(each and each.is_on_trial for each in deliveries) else DRIFT
+
+
+def _slowed_by_links(swarm: Swarm, fleet: Fleet, layout: Layout) -> NodeId | None:
+    """Return the holder whose links are corrected most, if the layout has several holders and has
+    become clearly dearer than its bid."""
+    if len(layout.holders) == 1 or not fleet.devices.keys() >= layout.holders:
+        return None
+    deliveries = {node: swarm.records[node].device.link_delivery for node in layout.holders}
+    losses = [(each.losses, node) for node, each in deliveries.items() if each and any(each.losses)]
+    if not losses:
+        return None
+    present_ns = price_ns(replace(fleet, workload=layout.workload), layout)
+    return max(losses)[1] if present_ns > EQUAL_WITHIN * layout.price_ns else None
 
 
 def _is_degraded(layout: Layout) -> bool:

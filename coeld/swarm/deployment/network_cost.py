@@ -48,6 +48,11 @@ def sum_bytes(demand: ModelDemand) -> int:
     return sum_values(demand) * SUM_BITS[demand.post_norms] // 8
 
 
+def call_work_ns(caller_cut_us: int, callee_cut_us: int) -> int:
+    """Return the processor time of one call, at both ends."""
+    return (2 * caller_cut_us + callee_cut_us) * 1000 + CALL_NS
+
+
 class NetworkCost:
     """Prices the messages of one fleet. A search repeats the same calls and groups many times, so
     their times are cached."""
@@ -61,9 +66,9 @@ class NetworkCost:
         if callee == coordinator:
             return 0
         link = self.fleet.link(coordinator, callee)
-        work_us = 2 * self.devices[coordinator].cut_us + self.devices[callee].cut_us
+        work_ns = call_work_ns(self.devices[coordinator].cut_us, self.devices[callee].cut_us)
         both_ways_bytes = 2 * rows * self.demand.residual_width * ROW_VALUE_BYTES
-        return (link.rtt_us + work_us) * 1000 + CALL_NS + link.carry_ns(both_ways_bytes)
+        return link.rtt_us * 1000 + work_ns + link.carry_ns(both_ways_bytes)
 
     def _all_reduce(self, nodes: tuple[NodeId, ...]) -> AllReduce:
         """The worst link and the slowest processor of two or more devices set the time. All wait

@@ -46,6 +46,18 @@ class CallFailed(_Event, frozen=True, tag="call_failed"):
     node: NodeId
 
 
+class LinkTimed(_Event, frozen=True, tag="link"):
+    """Describes the mean all-reduce with `node`, or the mean call to it, of about two seconds."""
+
+    node: NodeId
+    is_all_reduce: bool
+    is_prompt: bool
+    wait_us: int
+    """It has taken this long, apart from computing."""
+    carried_bytes: int
+    """For an all-reduce, this counts what went to all peers; for a call, both directions."""
+
+
 class HealthChanged(_Event, frozen=True, tag="health"):
     finding: Finding
 
@@ -140,7 +152,7 @@ class DropLots(_SlotEffect, frozen=True, tag="drop"):
     lots: tuple[Lot, ...]
 
 
-EngineReport = SelfTestEnded | KvMemoryChanged | CallFailed | HealthChanged
+EngineReport = SelfTestEnded | KvMemoryChanged | CallFailed | LinkTimed | HealthChanged
 SlotReport = (
     OpenFailed
     | LotsLoaded

@@ -37,6 +37,11 @@ def passes(module) -> None:
     patch(module, REPORT_NS=float("inf"))
 
 
+def link_timer(module) -> None:
+    """Nor do they correct a link."""
+    patch(module.LinkTimer, add=lambda *_, **__: None)
+
+
 def sensors(module) -> None:
     heat = module.HeatSensor(Path("/dev/null"))  # it finds no sensors there
     patch(module, HeatSensor=lambda _root: heat, read_battery=lambda _root: None)
@@ -61,6 +66,7 @@ def links(module) -> None:
 
 PATCHES = {"coeld.engine.serving.bench.calibrate": calibration, "coeld.host.memory": memory}
 PATCHES["coeld.engine.model.work_speed"] = passes
+PATCHES["coeld.engine.parallel.transport.link_timer"] = link_timer
 if "LAB_REAL_SENSORS" not in os.environ:
     PATCHES["coeld.host.sensors"] = sensors
 if "NETLAB_DEVICE" not in os.environ:  # a lab emulates these speeds

@@ -101,7 +101,10 @@ class GpuHooks(Structure):
 
 
 class GroupMember(Structure):
-    _fields_ = int64_fields("wire work busy_us buffer have sent until taken due")
+    _fields_ = (
+        *int64_fields("wire work busy_us buffer have sent until taken due"),
+        *int64_fields("next heard_busy_us delay_us delays"),
+    )
 
 
 class Group(Structure):
@@ -112,7 +115,7 @@ class Group(Structure):
         ("turn", c_int64 * 4),
         ("silent", SILENT),
         ("members", GroupMember * GROUP_MAX),
-        ("has_cpu_quota", c_int64),
+        *int64_fields("has_cpu_quota ended_us"),
     )
 
 

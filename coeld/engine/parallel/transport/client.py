@@ -25,6 +25,7 @@ from coeld.engine.parallel.transport import frames
 from coeld.engine.parallel.transport.board import RouteBoard
 from coeld.engine.parallel.transport.connection import Introduction
 from coeld.engine.parallel.transport.frames import PeerReply
+from coeld.engine.parallel.transport.link_timer import LinkTimer
 from coeld.engine.parallel.transport.paths import Paths
 from coeld.engine.parallel.transport.peer import POLL_S, Hops, Peer, poll
 from coeld.errors import Interrupted, PeerError, PeerGone, PeerRefused, PeerSlow
@@ -86,6 +87,7 @@ class Peers:
         self.health = health or HealthTable(introduction.node, deadline_s, time.monotonic)
         self.stats = defaultdict[NodeId, PeerStats](PeerStats)
         self.links: dict[NodeId, LinkSpeed] = {}
+        self.link_timer = LinkTimer()
         self.on_failure: Callable[[NodeId, PeerError], None] = lambda _node, _error: None
         """Lets the agent suspect a device."""
         self._pingers: dict[Hops, _Pinger] = {}

@@ -111,6 +111,16 @@ typedef struct {
     const Member *overflowed; /* the first peer that has sent NaN or infinity */
 } Sink;
 
+/* A peer's message is complete. Of the time since the last exchange, the link accounts for what neither end has spent
+ * computing. One exchange also shows how far apart the two began, but that cancels out over a pass. */
+static void time_message(const Group *group, Member *other)
+{
+    const int64_t own_us = group->since_us - group->ended_us, its_us = other->busy_us - other->heard_busy_us;
+    if (group->ended_us && other->next == group->exchange)
+        other->delay_us += clock_us() - group->ended_us - (its_us > own_us ? its_us : own_us), other->delays++;
+    other->next = group->exchange + 1, other->heard_busy_us = other->busy_us;
+}
+
 /* Use the piece that a device's buffer begins with; 0: not yet. */
 static int use_piece(Group *group, Member *other, Sink *sink)
 {
@@ -133,6 +143,8 @@ static int use_piece(Group *group, Member *other, Sink *sink)
     if (read < 0 && sink->overflowed == NULL)
         sink->overflowed = other;
     other->taken += tag.count, other->busy_us = tag.busy_us, group->values += tag.count;
+    if (other->taken == other->due)
+        time_message(group, other);
     memmove(other->buffer, other->buffer + size, (size_t)(other->have -= size));
     return 1;
 }
@@ -247,7 +259,7 @@ static void exchange(Group *group, Sink sink)
         group->members[i].sent = group->members[i].until = 0;
     group->members[group->me].have = 0;
     group->exchange++;
-    group->since_us = clock_us();
+    group->since_us = group->ended_us = clock_us();
 }
 
 /* ---- sums -------------------------------------------------------------------------------- */

@@ -25,6 +25,9 @@ typedef struct {
     int64_t have;              /* bytes in that */
     int64_t sent, until;       /* the bytes of this device's buffer that it is still to get */
     int64_t taken, due;        /* the values that are still to come from it */
+    int64_t next;              /* the exchange after the last in which its message was complete */
+    int64_t heard_busy_us;     /* its `busy_us` then */
+    int64_t delay_us, delays;  /* out: the sum and the count of its messages' delays; see `time_message` */
 } Member;
 
 typedef struct Group {
@@ -50,6 +53,7 @@ typedef struct Group {
     int64_t (*silent)(int64_t polls, int64_t awaited);
     Member members[GROUP_MAX];
     int64_t has_cpu_quota; /* workers that spin during a wait would use it up */
+    int64_t ended_us;      /* when the last exchange of this pass ended; 0: there was none */
 } Group;
 
 /* The rank that computes each part that rows are `asking` (count); -1 for the others (experts.c). */
