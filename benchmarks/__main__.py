@@ -34,6 +34,7 @@ BENCHMARKS = {
     "large.rehearsal_2bit": "the plan's memory for Qwen3-Coder-Next in UD-IQ2_M (root)",
     "large.gemma_edge": "Gemma 4 E2B beside llama.cpp, on two ranks, its plan and memory",
     "simulated.market": "the auction's outcome against the exact optimum",
+    "simulated.hidden_truth": "layouts when devices and links differ from their offers",
     "simulated.settling": "how a simulated swarm settles after each kind of event",
 }
 """Maps each module to what it measures. The last part of a module's name is the benchmark's."""
