@@ -6,7 +6,7 @@ import pytest
 
 from coeld.swarm.deployment.triggers import GRACE_S
 from coeld.swarm.events import ResourcesSampled, UnloadRequested
-from coeld.swarm.models.fallbacks import OUTAGE_S
+from coeld.swarm.models.retention import OUTAGE_S
 from coeld.swarm.models.target_faults import LOSSES_MAX, STEADY_S
 from coeld.wire.demand import Priority
 from lab.sizes import sized

@@ -9,7 +9,7 @@ serve alone. It gossips a target that the swarm keeps losing as *postponed*. Suc
 unusable, and so is one whose weights cannot be loaded (coeld.swarm.models.target_faults).
 """
 
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
 
@@ -22,9 +22,6 @@ from coeld.wire.health import FAULTS
 from coeld.wire.records import DeviceRecord
 
 NEVER: Final = float("inf")
-OUTAGE_S: Final = 29.0
-"""A member is expected back for this long after it was found missing, which takes a second or more.
-The shares of memory are then settled before placement's grace period of 30 s ends."""
 
 
 class SpeedEstimate(Protocol):
@@ -52,24 +49,19 @@ class Fallbacks:
         """Requests without a model go to this alias, if to any."""
         self.lost: set[str] = set()
         """These targets need devices that cannot load their weights."""
+        self.departed: Sequence[DeviceRecord] = ()
+        """These are the last records of the members that have left. Retention clears them."""
         self.due = NEVER
         self._active: dict[str, bool] = {}
         self._best: dict[str, str] = {}
         self._speeds: Mapping[str, SpeedEstimate] = {}
         self._speeds_on_small: Mapping[str, SpeedEstimate] = {}
         self._others: Sequence[DeviceRecord] = ()
-        self._departures: dict[NodeId, tuple[DeviceRecord, float]] = {}
-        """Holds the last record of each member that has left, and until when it is expected."""
         self._failures: dict[str, LoadFailure] = {}
         self._losses: dict[str, LossCount] = {}
         self._postponed_until: dict[tuple[NodeId, str], float] = {}
         """Holds what only other devices have postponed. It outlasts their presence, because the
         device that comes and goes may be this one."""
-
-    @property
-    def departed(self) -> list[DeviceRecord]:
-        """Return the last records of the members that have left within OUTAGE_S."""
-        return [record for record, _ in self._departures.values()]
 
     def step(
         self,
@@ -143,14 +135,9 @@ class Fallbacks:
                 found.setdefault(spare, Priority.FALLBACK)
         return found
 
-    def worth_keeping(self, opened: Container[str]) -> set[str]:
-        """Return the first open target of each active alias, and during an outage all open ones."""
-        found: set[str] = set()
-        for alias in self._actives():
-            if names := [name for name in self.aliases[alias] if name in opened]:
-                is_outage = self._departures or not self.is_usable(names[0])
-                found.update(names if is_outage else names[:1])
-        return found
+    def is_target(self, model: str) -> bool:
+        """Return whether it is a target of an active alias."""
+        return any(model in self.aliases[alias] for alias in self._actives())
 
     def is_outranked(self, model: str) -> bool:
         """Return whether it is a target of an active alias, but not its best."""
@@ -159,6 +146,11 @@ class Fallbacks:
     def is_passed_over(self, model: str) -> bool:
         """Return whether it is an unusable target, and another answers in its place."""
         return self.is_outranked(model) and not self.is_usable(model)
+
+    def is_replaced(self, model: str) -> bool:
+        """Return whether it is a target of an active alias for which a later one answers."""
+        orders = ((self.aliases[alias], self.ranked(alias)[0]) for alias in self._actives())
+        return any(model in targets[: targets.index(best)] for targets, best in orders)
 
     def is_postponed(self, target: str) -> bool:
         return target in (*self.postponed_here(), *(name for _, name in self._postponed_until))
@@ -185,12 +177,7 @@ class Fallbacks:
 
     def _follow_departures(self, others: Sequence[DeviceRecord], now: float) -> None:
         present = {record.origin for record in others}
-        known = self._departures | {r.origin: (r, now + OUTAGE_S) for r in self._others}
-        self._departures = {
-            node: (record, until)
-            for node, (record, until) in known.items()
-            if node not in present and now < until
-        }
+        self.departed = [r for r in (*self.departed, *self._others) if r.origin not in present]
         self._others = others
 
     def _follow_failures(self, targets: Models, able: Sequence[DeviceRecord], now: float) -> None:
@@ -232,7 +219,6 @@ class Fallbacks:
 
     def _timers(self) -> list[float]:
         return [
-            *(until for _, until in self._departures.values()),
             *(failure.retry_at for failure in self._failures.values()),
             *(losses.ends_at for losses in self._losses.values() if losses.postpones),
             *self._postponed_until.values(),

@@ -38,7 +38,7 @@ from coeld.swarm.models.conflicts import served_models
 from coeld.swarm.models.fallbacks import Fallbacks
 from coeld.swarm.models.models_view import ModelsView, ResidentView, UseView
 from coeld.swarm.models.retention import Retention
-from coeld.swarm.models.selection import Models, fit_together, missing_bytes, select, want_order
+from coeld.swarm.models.selection import Models, fit_together, missing_bytes, want_order
 from coeld.swarm.models.unloading import UnloadOrders
 from coeld.swarm.table.deletions import is_deleted
 from coeld.wire.copying import updated
@@ -399,9 +399,8 @@ class Residency:
             for want in (*theirs, *self._wants(theirs, now))
             if want.priority >= Priority.WARM or not self.fallbacks.is_postponed(want.name)
         ]
-        self._selected = select(wants, self.models, [r.memory_budget_bytes for r in records])
         opened = {name: self.models[name] for name in self.residents if name in self.models}
-        self._retention.step(opened, self._selected, wants, records, now)
+        self._selected = self._retention.select(wants, self.models, opened, records, now)
         for name, resident in self.residents.items():
             resident.model = self.models.get(name, resident.model)
             resident.loaded = name in self._selected and (resident.loaded or resident.slot in ready)
@@ -442,7 +441,7 @@ class Residency:
         timers = [use.warm_until for use in self.uses.values()]
         timers += [self._turn_ends(name) for name, use in self.uses.items() if use.queued]
         timers += self._idle_at().values()
-        timers += self._orders.due, self.fallbacks.due, self._retention.due
+        timers += self._orders.due, self.fallbacks.due, self._retention.ends_at
         self.due = min((at for at in timers if at > now), default=NEVER)
         self._advertised_wants = tuple(wants)
 

@@ -1,7 +1,9 @@
 """Keeps the targets of an alias in memory through an outage, like a model without an alias. Pure.
 
-Requests go to a fallback at once, but loading the better target again can take minutes. So it stays
-open, although the selection (coeld.swarm.models.selection) has left it out:
+Requests go to a fallback at once, but loading the better target again can take minutes. So a target
+that has become unusable is *kept*: it enters the selection (coeld.swarm.models.selection) above all
+defaults, and below all models that are used. During the outage the open models count as fitting
+together, as they did before it. One timer ends both, OUTAGE_S after the outage began.
 
 | while its devices are away | the target |
 |---|---|
@@ -16,71 +18,87 @@ Its device lists it as in use, so members of all releases keep it open.
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from coeld.swarm.models.fallbacks import OUTAGE_S, Fallbacks, running
-from coeld.swarm.models.selection import Models, missing_bytes, shares
+from coeld.swarm.models.fallbacks import Fallbacks, running
+from coeld.swarm.models.selection import Models, missing_bytes, select, shares
 from coeld.wire.copying import updated
-from coeld.wire.demand import Installed, Priority, Want
+from coeld.wire.demand import COUNTER_MAX, Installed, Priority, Want
 from coeld.wire.offer import offer_for
 from coeld.wire.records import DeviceRecord
 
 NEVER: Final = float("inf")
+OUTAGE_S: Final = 29.0
+"""A member is expected back for this long after it was found missing, which takes a second or more.
+The shares of memory are then settled before placement's grace period of 30 s ends."""
+KEPT: Final = Priority.DEFAULT, COUNTER_MAX + 1
+"""This is a kept target's priority and ticket. It is not gossiped."""
 
 Records = Sequence[DeviceRecord]
 
 
 class Retention:
-    """All attributes and results are those of the last `step`."""
+    """All attributes and results are those of the last `select`."""
 
     def __init__(self, fallbacks: Fallbacks) -> None:
         self._fallbacks = fallbacks
         self.kept: set[str] = set()
-        """These open models are not selected, and stay open."""
+        """These unusable targets stay open, although nobody uses them."""
         self.cramped: set[str] = set()
         """These selected models can answer only once others have given up memory."""
-        self.due = NEVER
-        self._ends_at: dict[str, float] = {}
-        self._departed: Records = ()
+        self.ends_at = -NEVER
+        """The outage ends at this time, unless a kept target is in nobody's way."""
+        self._replaced: set[str] = set()
+        """These open targets are unusable, and later ones answer in their place."""
+        self._awaited: set[str] = set()
+        """These replaced targets have not been given up, and have the priority KEPT."""
+        self._is_outage = False
         self._is_in_demand = False
         """A request waits, or a fallback is used."""
 
-    def step(
-        self,
-        opened: Models,
-        selected: Collection[str],
-        wants: Collection[Want],
-        records: Records,
-        now: float,
-    ) -> None:
-        fallbacks = self._fallbacks
+    def select(
+        self, wants: Collection[Want], models: Models, opened: Models, records: Records, now: float
+    ) -> list[str]:
+        """Return the models that are to answer, the most wanted first."""
+        fallbacks, budgets = self._fallbacks, [record.memory_budget_bytes for record in records]
         used = {want.name for want in wants if want.priority >= Priority.WARM}
-        queued = {want.name for want in wants if want.priority is Priority.QUEUED}
-        standing_in = fallbacks.among({*opened, *selected})
-        self._is_in_demand = bool(queued or used & standing_in)
+        self._follow_outage(opened, used, records, now)
+        held = opened if self._is_outage and any(map(fallbacks.is_target, opened)) else {}
+        keeping = (Want(name, *KEPT) for name in self._awaited)
+        chosen = select([*wants, *keeping], models, budgets, held)
+        self._awaited &= {*chosen}  # one that is left out never returns: members may have closed it
+        self.kept = self._awaited - used
+        selected = [name for name in chosen if name not in self.kept]
         self.cramped = self._find_cramped(opened, selected, records)
+        if held and any(self._is_too_large(n, opened, records) for n in used & self.cramped):
+            self._awaited, self.ends_at = set(), now
+            return self.select(wants, models, opened, records, now)
+        is_waiting = any(want.priority is Priority.QUEUED for want in wants)
+        self._is_in_demand = is_waiting or bool(used & fallbacks.among({*opened, *selected}))
+        return selected
 
-        left_out = fallbacks.worth_keeping(opened).difference(selected)
-        released = self._ends_at.keys() - self.kept  # some members may have closed these already
-        self._ends_at = {name: self._ends_at.get(name, now + OUTAGE_S) for name in left_out}
-        self.due = min((at for at in self._ends_at.values() if at > now), default=NEVER)
-        self.kept = {
+    def _follow_outage(self, opened: Models, used: set[str], records: Records, now: float) -> None:
+        """An outage begins when a member leaves, and anew when an open target is replaced. It ends
+        early when all are back."""
+        fallbacks = self._fallbacks
+        before, self._replaced = self._replaced, {*filter(fallbacks.is_replaced, opened)}
+        new = self._replaced - before
+        if new or (fallbacks.departed and not self._is_outage):
+            self.ends_at = now + OUTAGE_S
+        elif not (fallbacks.departed or self._replaced):
+            self.ends_at = -NEVER
+        is_quiet = used.isdisjoint(opened.keys() - self._replaced)
+        self._awaited = {
             name
-            for name in left_out - released
-            if now < self._ends_at[name]
-            or (used.isdisjoint(selected) and self._awaits_devices(name, records))
+            for name in new | (self._awaited & self._replaced)
+            if now < self.ends_at or (is_quiet and self._awaits_devices(name, records))
         }
-        must_open = {*selected}.difference(opened, standing_in - queued)
-        if must_open or any(self._is_too_large(n, opened, records) for n in used & self.cramped):
-            self.kept = set()
-
-        present = {record.origin for record in records}
-        is_unsettled = not opened.keys() <= {*selected}
-        earlier = (r for r in self._departed if is_unsettled and r.origin not in present)
-        self._departed = [*{r.origin: r for r in (*earlier, *fallbacks.departed)}.values()]
+        self._is_outage = now < self.ends_at or bool(self._awaited)
+        if not self._is_outage:
+            fallbacks.departed = ()
 
     def shares(self, opened: Models, records: Records) -> dict[str, int]:
         """Divide the first device's budget. Until the memory is in demand, the members that have
         left still count, so that no weights move. A kept model's share never grows."""
-        unchanged = self._divide(opened, (*records, *self._departed))
+        unchanged = self._divide(opened, (*records, *self._fallbacks.departed))
         if not self._is_in_demand:
             return unchanged
         if not self.kept:
@@ -95,11 +113,11 @@ class Retention:
     def _find_cramped(
         self, opened: Models, selected: Collection[str], records: Records
     ) -> set[str]:
-        """Shares can be too small only while members are expected back, or a model is closing."""
+        """Shares can be too small only during an outage, or while a model is closing."""
         if not self._fallbacks.aliases:
             return set()
         anywhere = {slot.versions.name for record in records for slot in record.models}
-        if not (self._fallbacks.departed or anywhere.difference(selected, [""])):
+        if not (self._is_outage or anywhere.difference(selected, [""])):
             return set()
         able = running(records)
         return {name for name in selected if name in opened and _is_cramped(opened[name], able)}
@@ -114,8 +132,7 @@ class Retention:
     def _awaits_devices(self, name: str, records: Records) -> bool:
         slots = (slot for record in records if record.sparing for slot in record.models)
         is_on_paused = any(slot.versions.name == name and slot.serving for slot in slots)
-        is_postponed = self._fallbacks.is_postponed(name)
-        return self._fallbacks.is_passed_over(name) and not (is_postponed or is_on_paused)
+        return not (is_on_paused or self._fallbacks.is_postponed(name))
 
 
 def _first(record: DeviceRecord, others: Iterable[DeviceRecord]) -> Records:

@@ -98,9 +98,12 @@ def _fixed_bytes(model: Installed) -> int:
     return model.trunk_bytes + model.slack_bytes
 
 
-def select(wants: Iterable[Want], models: Models, budgets: Collection[int]) -> list[str]:
+def select(
+    wants: Iterable[Want], models: Models, budgets: Collection[int], held: Container[str] = ()
+) -> list[str]:
     """List the models that should be open, the most wanted first. An IDLE one stays only if every
-    device could hold all of them whole: otherwise it would cost the others replicas or speed."""
+    device could hold all of them whole: otherwise it would cost the others replicas or speed.
+    The `held` models count as fitting together, as long as no other one is added to them."""
     best: dict[str, Want] = {}
     for want in sorted(wants, key=want_order):
         if want.name in models and not models[want.name].dimensions:
@@ -108,8 +111,9 @@ def select(wants: Iterable[Want], models: Models, budgets: Collection[int]) -> l
     chosen: list[Installed] = []
     for name, want in best.items():
         room = [min(budgets)] if want.priority is Priority.IDLE else budgets
-        if fit_together([*chosen, models[name]], room):
-            chosen.append(models[name])
+        together = [*chosen, models[name]]
+        if all(model.name in held for model in together) or fit_together(together, room):
+            chosen = together
     return [model.name for model in chosen]
 
 

@@ -1,6 +1,6 @@
-"""How long a member that has left still counts when open models share the memory."""
+"""How long an outage lasts for the open models, and how they share the memory meanwhile."""
 
-from coeld.swarm.models.fallbacks import OUTAGE_S
+from coeld.swarm.models.retention import OUTAGE_S
 from coeld.wire.offer import offer_for
 from tests.harness.simulated_demand import DemandWorld, model
 
@@ -37,3 +37,15 @@ def test_a_member_that_is_not_needed_counts_only_while_it_is_expected_back() -> 
     assert shares(world) == before
     world.run(15)
     assert shares(world) == shares(house(1400, 1400)) != before
+
+
+def test_a_further_departure_does_not_prolong_the_outage() -> None:
+    world = house(900, 3000, 900)
+    world.crash(world.all[1])
+    world.run(5)
+    world.client("house", 0)
+    world.run(OUTAGE_S - 10)
+    world.crash(world.all[2])
+    assert world.open_models() == {"large", "small"}
+    world.run(10)
+    assert world.open_models() == {"small"}

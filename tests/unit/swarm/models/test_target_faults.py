@@ -129,3 +129,13 @@ def test_a_failed_load_is_forgotten_once_its_device_has_opened_the_target_again(
     member.sees(one, with_large(other))
     assert member.sees(one) == "small"
     assert member.fallbacks.why_unusable("large") == "large does not fit the running devices"
+
+
+def test_an_unusable_target_is_replaced_only_by_a_later_one() -> None:
+    """A broken fallback that was kept would keep the first target from opening."""
+    member, broken = Member(), (ModelRecord(SMALL.model, failing=True),)
+    member.sees(replace(DESKTOP, models=broken))
+    assert member.fallbacks.is_passed_over("small")
+    assert not member.fallbacks.is_replaced("small")
+    member.sees(LAPTOP)
+    assert member.fallbacks.is_replaced("large")
