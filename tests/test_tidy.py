@@ -32,6 +32,7 @@ SHARED = (
     "state_files",
     "store",
     "trust",
+    "units",
     "wire",
 )
 HEALTH_RULES = "swarm.health"

@@ -13,8 +13,8 @@ from coeld.diagnosis.device_faults import device_faults
 from coeld.diagnosis.devices import incompatible
 from coeld.diagnosis.releases import UPDATE_HERE, mixed_releases
 from coeld.diagnosis.verdict import UNLOADED
-from coeld.host.units import size_text
 from coeld.settings.network import joined_address
+from coeld.units import size_text
 from coeld.wire.ipc.gpu import FAILED_STATES, GpuStatus
 from coeld.wire.status import Check, DaemonStatus, EngineStatus, Verdict
 from coeld.wire.status_host import (

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from coeld.diagnosis.devices import name_or_id, names_text, present
-from coeld.host.units import duration_text
+from coeld.units import duration_text
 from coeld.wire.status import DaemonStatus
 
 SET_CLOCK: Final = "`sudo timedatectl set-ntp true`"

@@ -16,12 +16,12 @@ from coeld.host.gpu import install_command
 from coeld.host.processes import without_secrets
 from coeld.host.sensors import Sensors
 from coeld.host.small_files import text
-from coeld.host.units import size_text
 from coeld.settings.config import Config
 from coeld.settings.network import is_loopback
 from coeld.sizing.context import CACHE_SHARE
 from coeld.store.store import Store
 from coeld.trust import ciphers
+from coeld.units import size_text
 from coeld.wire.status import Check
 from coeld.wire.status_host import SensorsStatus
 

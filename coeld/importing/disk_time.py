@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
 
-from coeld.host.units import duration_text, size_text
+from coeld.units import duration_text, size_text
 
 MEASURED_BYTES_MIN: Final = 500_000_000
 """Even a slow card writes less than this within a minute, so its speed is not measured."""

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final
 from msgspec import structs
 
 from coeld.errors import BadModelFile, BadRequest, DiskFull, ModelError, UnsupportedModel
-from coeld.host.units import size_text
 from coeld.importing.disk_time import DiskTime
 from coeld.importing.install_options import InstallHooks, InstallOptions, choose_precision
 from coeld.importing.own_template import OwnTemplate
@@ -28,6 +27,7 @@ from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.manifest import Manifest
 from coeld.store.staging import NothingToInstall, Staging, staged
 from coeld.store.store import Store
+from coeld.units import size_text
 
 if TYPE_CHECKING:
     from coeld.importing.draft_head_import import DraftHeadImport

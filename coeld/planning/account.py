@@ -9,12 +9,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from coeld.host.units import size_text
 from coeld.ids import NodeId
 from coeld.planning.fleet import Machine
 from coeld.sizing.sections import layer_work_ns
 from coeld.swarm.deployment.cost import CANDIDATES_BYTES, CostModel, miss_permille
 from coeld.swarm.deployment.network_cost import PERMILLE, sum_bytes
+from coeld.units import size_text
 from coeld.wire.layout import StageBlocks, leader, ranks
 
 CALLS: Final = "calls to pipeline stages"

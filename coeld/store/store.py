@@ -36,13 +36,13 @@ from coeld.errors import (
     StartError,
     UnknownModel,
 )
-from coeld.host.units import size_text
 from coeld.ids import ModelHash
 from coeld.store import folders
 from coeld.store.checksums import ignore_read, is_sound, keep_crc32, pieces_sha256
 from coeld.store.integrity import manifest_files
 from coeld.store.manifest import Manifest, parse_manifest
 from coeld.store.shape import BlobRef, TensorRef
+from coeld.units import size_text
 
 if TYPE_CHECKING:
     import numpy as np

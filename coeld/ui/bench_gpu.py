@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from coeld.errors import BadRequest
-from coeld.host.units import size_text
 from coeld.ui.arguments import store_of, threads_of
+from coeld.units import size_text
 
 if TYPE_CHECKING:
     from coeld.engine.serving.bench.gpu import BothSides

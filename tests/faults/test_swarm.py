@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from coeld.host.units import size_text
 from coeld.store.store import Store
+from coeld.units import size_text
 from lab.daemons import driver
 from lab.daemons.driver import Device
 from lab.waiting import until

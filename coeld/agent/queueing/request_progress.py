@@ -8,7 +8,7 @@ from msgspec import structs
 from prometheus_client import CollectorRegistry, Histogram
 
 from coeld.errors import CoeldError, RequestError
-from coeld.host.units import duration_text
+from coeld.units import duration_text
 from coeld.wire.requests import (
     Admitted,
     AnswerEvent,

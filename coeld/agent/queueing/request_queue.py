@@ -36,7 +36,6 @@ from coeld.errors import (
     Starting,
     Updating,
 )
-from coeld.host.units import size_text
 from coeld.swarm.events import (
     Admission,
     BeginRequest,
@@ -46,6 +45,7 @@ from coeld.swarm.events import (
     RequestQueued,
     UnloadRequested,
 )
+from coeld.units import size_text
 from coeld.wire.demand import Installed
 from coeld.wire.fair_queue import Ticket
 from coeld.wire.health import DISK_STALL_S

@@ -22,7 +22,6 @@ from coeld.agent.weights.exchange import fetch, fetch_manifest, lacking
 from coeld.agent.weights.library import Library
 from coeld.agent.weights.transfers import Transfers
 from coeld.errors import CoeldError, DiskFull, FetchFailed, ModelError, is_store_locked
-from coeld.host.units import size_text
 from coeld.store.damage import AnyManifest, files_of
 from coeld.store.encoders import Encoders, parse_encoder_manifest
 from coeld.store.folders import is_read_only
@@ -31,6 +30,7 @@ from coeld.store.shape import BlobRef
 from coeld.store.store import Store
 from coeld.swarm.events import VersionReplaced, WeightsChecked
 from coeld.swarm.models.conflicts import loses_name
+from coeld.units import size_text
 from coeld.wire.demand import Installed, Release
 
 POLL_S: Final = 1.0

@@ -19,9 +19,9 @@ from coeld.engine.serving.loader import FAILURES
 from coeld.engine.serving.replies import Replies, Reply
 from coeld.errors import NotCovered
 from coeld.host.memory import read_memory
-from coeld.host.units import size_text
 from coeld.store.encoders import EncoderManifest, Encoders
 from coeld.store.store import Store
+from coeld.units import size_text
 from coeld.wire.ipc.commands import RunEncoder
 from coeld.wire.ipc.events import SendEvent, Vector, VectorsDone
 from coeld.wire.ipc.failure import Failure

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from coeld.errors import FetchFailed
-from coeld.host.units import duration_text
+from coeld.units import duration_text
 
 T = TypeVar("T")
 

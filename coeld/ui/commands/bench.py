@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, get_args
 
 from msgspec import to_builtins
 
-from coeld.host.units import size_text
 from coeld.settings.engine import Backend
 from coeld.sizing.shares import GROUP_MAX
 from coeld.ui import bench_gpu
@@ -16,6 +15,7 @@ from coeld.ui.arguments import add_measuring_options, integer_in_range, store_of
 from coeld.ui.client import add_socket_options
 from coeld.ui.models.names import stored_name
 from coeld.ui.render.swarm_summary import offloading
+from coeld.units import size_text
 
 if TYPE_CHECKING:
     from coeld.engine.serving.bench.measure import Speed

@@ -27,7 +27,6 @@ from coeld.errors import CoeldError
 from coeld.host.adapters import connected_adapters
 from coeld.host.daemon_client import get_status, post_json
 from coeld.host.places import SERVICE_SOCKET, places
-from coeld.host.units import size_text
 from coeld.settings.config import Config, chosen_file, environment_warnings, load
 from coeld.settings.former_defaults import former_defaults
 from coeld.store.encoders import Encoders
@@ -48,6 +47,7 @@ from coeld.ui.models.conflicts import conflict_checks
 from coeld.ui.models.usability import usability_checks
 from coeld.ui.render.overview import request_text
 from coeld.ui.report import write_report
+from coeld.units import size_text
 from coeld.wire.status import Check
 
 STATUS_S: Final = 10.0

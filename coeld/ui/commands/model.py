@@ -16,7 +16,6 @@ from coeld.agent.shared_state.alias_file import (
 )
 from coeld.errors import CoeldError
 from coeld.host.daemon_client import STATUS_S, daemon_status, delete, get_json
-from coeld.host.units import size_text
 from coeld.importing.install import PARTS, usable_source
 from coeld.importing.install_options import InstallOptions
 from coeld.importing.own_template import OwnTemplate, read_own_template
@@ -43,6 +42,7 @@ from coeld.ui.models.precision import (
     has_precision_arguments,
 )
 from coeld.ui.models.saved_prompts import deleting_prompts
+from coeld.units import size_text
 from coeld.wire.defaults import NO_DEFAULTS, PARAMETERS
 from coeld.wire.demand import Alias
 from coeld.wire.status import DaemonStatus, ModelStatus

@@ -19,11 +19,11 @@ from coeld.errors import StartError
 from coeld.host import sandbox
 from coeld.host.places import SERVICE_SOCKET
 from coeld.host.processes import without_secrets
-from coeld.host.units import size_text
 from coeld.settings.config import SYSTEM_VARIABLES, Config, load_system
 from coeld.settings.environment import with_variable
 from coeld.store.store import SERVICE_STATE, free_bytes
 from coeld.ui.service import gpu_packages, launcher
+from coeld.units import size_text
 
 UNITS: Final = Path("/etc/systemd/system")
 PACKAGED: Final = Path("/usr/lib/systemd/system/coeld.service")

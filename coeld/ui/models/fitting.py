@@ -5,7 +5,6 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from coeld.errors import CoeldError, UnsupportedModel
-from coeld.host.units import size_text
 from coeld.importing.sources.catalogue import CatalogueEntry
 from coeld.planning.fit import catalogue_demand, named_fit
 from coeld.planning.fleet import Machine, swarm_machines
@@ -13,6 +12,7 @@ from coeld.settings.config import Config
 from coeld.sizing.facts import UNSHARED
 from coeld.ui.device_speed import this_machine
 from coeld.ui.render.plan_summary import smaller_text
+from coeld.units import size_text
 from coeld.wire.status import DaemonStatus
 
 

@@ -11,7 +11,6 @@ from typing import Final
 from coeld.agent.shared_state.alias_file import set_own_defaults
 from coeld.errors import CoeldError
 from coeld.host.daemon_client import room_elsewhere
-from coeld.host.units import size_text
 from coeld.importing.install import install
 from coeld.importing.install_options import InstallHooks, InstallOptions
 from coeld.importing.sources.pacing import DownloadLimits
@@ -25,6 +24,7 @@ from coeld.ui.arguments import store_option
 from coeld.ui.client import socket_of
 from coeld.ui.models.precision import report_allocation
 from coeld.ui.render.progress import show_progress
+from coeld.units import size_text
 
 RATE_MIN_BYTES_PER_S: Final = 1000
 """A lower rate limit is a forgotten unit."""

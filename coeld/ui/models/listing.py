@@ -11,7 +11,6 @@ from coeld.agent.shared_state.alias_file import read_aliases
 from coeld.errors import CoeldError, ModelError
 from coeld.host.daemon_client import get_status
 from coeld.host.memory import read_memory
-from coeld.host.units import duration_text, size_text
 from coeld.importing.sources.catalogue import CatalogueEntry, catalogue
 from coeld.planning.encoder_fit import encoder_fit, free_here, free_in_swarm
 from coeld.planning.fit import catalogue_demand, devices_needed, encoder_memory, named_fit
@@ -30,6 +29,7 @@ from coeld.ui.models.conflicts import describe, kept_models
 from coeld.ui.models.fitting import hardware
 from coeld.ui.render.columns import COLUMNS, GAP, padded, wrapped
 from coeld.ui.render.plan_summary import FEWER_BITS, file_text
+from coeld.units import duration_text, size_text
 from coeld.wire.demand import Alias
 from coeld.wire.status import DaemonStatus, FallbackStatus
 

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from coeld.errors import BadRequest
-from coeld.host.units import size_text
 from coeld.importing.install_options import BUDGET_WIDTHS, read_calibration_text
 from coeld.settings.text_files import size_bytes
 from coeld.ui.arguments import integer_in_range
 from coeld.ui.commands.status import table_of
+from coeld.units import size_text
 
 if TYPE_CHECKING:
     from coeld.importing.quantize.allocation import Allocation, WidthPlan

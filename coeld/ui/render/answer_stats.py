@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from typing import Any
 
-from coeld.host.units import size_text
 from coeld.ui.render.columns import printable, wrapped
+from coeld.units import size_text
 
 
 def stats_lines(usage: dict[str, Any], detailed: bool) -> Iterator[str]:

@@ -4,11 +4,11 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from typing import Final
 
-from coeld.host.units import duration_text
 from coeld.ids import NodeId
 from coeld.ui.render.columns import shortened, table, wrapped
 from coeld.ui.render.pace import delivered_text, pace_text
 from coeld.ui.render.swarm_summary import rounded_rtt, workload_text
+from coeld.units import duration_text
 from coeld.wire.status_auction import (
     AuctionStatus,
     BidStatus,

@@ -17,12 +17,12 @@ from coeld.diagnosis.devices import (
     present,
     primary_lots,
 )
-from coeld.host.units import duration_text
 from coeld.ui.render.columns import COLUMNS, GAP, padded, shortened, wrapped
 from coeld.ui.render.pace import delivered_text, pace_text
 from coeld.ui.render.readings import readings_lines
 from coeld.ui.render.swarm_summary import workload_text
 from coeld.ui.render.word_wrap import width
+from coeld.units import duration_text
 from coeld.wire.layout import PARTICIPANTS_MAX
 from coeld.wire.status import DaemonStatus, RequestStatus
 from coeld.wire.status_node import MemberStatus

@@ -3,7 +3,6 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from coeld.host.units import duration_text, size_text
 from coeld.planning.forecast import (
     ACCEPTANCES,
     LONG_PROMPT_TOKENS,
@@ -13,6 +12,7 @@ from coeld.planning.forecast import (
 )
 from coeld.planning.memory import copied_tokens
 from coeld.swarm.summary import NAMED_MAX
+from coeld.units import duration_text, size_text
 from coeld.wire.layout import PARTICIPANTS_MAX
 
 GAIN_MIN: Final = 1.05

@@ -7,7 +7,6 @@ from msgspec import to_builtins
 from rich.console import Console
 from rich.table import Table
 
-from coeld.host.units import duration_text, size_text
 from coeld.planning.fleet import profiles
 from coeld.planning.forecast import ACCEPTANCES, LONG_PROMPT_TOKENS, Forecast, changes, limit
 from coeld.planning.memory import DeviceMemory, cached_tokens, copied_tokens
@@ -19,6 +18,7 @@ from coeld.sizing.lot_sets import lot_runs
 from coeld.ui.commands.status import layers_owned, table_of
 from coeld.ui.render.plan_summary import Changes, Smaller, summary_lines
 from coeld.ui.render.swarm_summary import workload_text
+from coeld.units import duration_text, size_text
 
 
 def as_json(

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any, Final
 
-from coeld.host.units import duration_text
+from coeld.units import duration_text
 
 LONG_MS: Final = 1000
 """A prefill that takes less in all shows no progress, which would only flicker."""

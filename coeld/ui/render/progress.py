@@ -5,8 +5,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from coeld.host.units import duration_text, size_text
 from coeld.importing.progress import Progress, stage_of
+from coeld.units import duration_text, size_text
 
 
 @contextmanager

@@ -8,7 +8,6 @@ import pytest
 
 from coeld.engine.model.ngrams.hashing import row_ids
 from coeld.errors import BadModelFile
-from coeld.host.units import size_text
 from coeld.importing import ngram_import
 from coeld.importing.formats.files import Files
 from coeld.importing.formats.gguf import GgufFile
@@ -18,6 +17,7 @@ from coeld.store.footprint import footprint
 from coeld.store.manifest import parse_manifest
 from coeld.store.store import Store
 from coeld.ui.models import listing
+from coeld.units import size_text
 from lab.models.tiny_checkpoints import write_shards
 from tests.harness.ngram_tables import (
     CONSTANTS,

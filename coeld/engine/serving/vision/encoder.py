@@ -17,10 +17,10 @@ from coeld.engine.model.worker_messages import EncodeClip, ImageSetup, PackedArr
 from coeld.engine.serving.vision.clips import Clip, clip_inputs
 from coeld.errors import BadChecksum, ModelError, Overloaded
 from coeld.host.memory import read_memory
-from coeld.host.units import size_text
 from coeld.store.image_sizes import encoding_bytes, is_large_tile
 from coeld.store.store import Store
 from coeld.store.vision import Tower, Vision
+from coeld.units import size_text
 from coeld.wire.health import PAUSE_S_MAX
 
 FLOAT_COST: Final = 3

@@ -1,6 +1,6 @@
 """Lengths of time and sizes are written with one unit each."""
 
-from coeld.host.units import duration_text, size_text
+from coeld.units import duration_text, size_text
 
 
 def test_a_duration_has_a_decimal_only_below_ten_of_its_unit() -> None:
