@@ -1,8 +1,8 @@
 """Applies the grammar of an answer with tools, and handles slips in its calls.
 
 A mended call replaces the written one in the matcher and in the parser, so its schema is still
-enforced. The model's own tokens stay as they are. An unclear call ends the answer, unless a call is
-required: then the grammar alone decides how it goes on.
+enforced. The model's own tokens stay as they are. An unclear call ends the answer, also if a call
+is required: the grammar could force it to a valid end, but not to the values that the model meant.
 """
 
 import re
@@ -36,7 +36,7 @@ class CallMask(Mask):
         self, masking: Masking, grammar: str, param: str, expected: Expected, parser: OutputParser
     ) -> None:
         super().__init__(masking, grammar, param)
-        self._dialect, self._required, self._parser = expected.dialect, expected.required, parser
+        self._dialect, self._parser = expected.dialect, parser
         self._slips = Slips(expected)
         self._spellings = {token: mark.encode() for mark, token in masking.marks.items()}
         self._ends = {*masking.ends, *map(masking.marks.get, CHANNEL_ENDS)}
@@ -81,7 +81,7 @@ class CallMask(Mask):
         try:
             yield
         except UnclearCall:
-            self._parser.abandoned = not self._required
+            self._parser.abandoned = True
 
     def _admit(self, token: int) -> bool:
         """Return whether the call can be read so that a forbidden token fits, and mend it if so.

@@ -57,14 +57,16 @@ class Slips:
     """Judges the text of the calls of one answer. All methods raise UnclearCall."""
 
     def __init__(self, expected: Expected) -> None:
-        self._dialect = expected.dialect
+        self._dialect, self._required = expected.dialect, expected.required
         self._tools = {tool.name for tool in expected.tools}
         schemas = (resolved(tool.parameters, tool.parameters) for tool in expected.tools)
         self._keys = {key for schema in schemas for key in schema.get("properties", ())}
 
     def check_text(self, text: str, wanted: str) -> None:
         """The grammar forbids `wanted` outside of a call. Check that the text is no call that only
-        lacks its opening marker."""
+        lacks its opening marker. If a call is required, the model has to write it again anyway."""
+        if self._required:
+            return
         if wanted in self._dialect.closers and text.rstrip().endswith(("}", ")]", "</function>")):
             raise UnclearCall
         if wanted == GEMMA_QUOTE and text.endswith((":", "[", ",")):
@@ -90,7 +92,7 @@ class Slips:
     def readings(self, text: str, wanted: str) -> Iterator[str]:
         """The grammar forbids `wanted`, which is empty for an end token. Yield what the model may
         mean by it and the text together. If this ends without an error, forbidding it is safe."""
-        if not wanted and text.rstrip().endswith(self._dialect.openers):
+        if not (wanted or self._required) and text.rstrip().endswith(self._dialect.openers):
             raise UnclearCall  # the model would have to invent a call
         syntax = syntax_of(text, self._dialect)
         if syntax == "xml":

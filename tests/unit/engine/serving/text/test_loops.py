@@ -1,4 +1,4 @@
-"""Structured output and calls are cut off when the model loops, and stay valid when it slips."""
+"""Structured output and calls are cut off when the model loops, and never change when it slips."""
 
 import json
 from random import Random
@@ -6,18 +6,15 @@ from typing import Any
 
 import numpy as np
 import pytest
-from jsonschema import validate
 from msgspec.structs import replace
 
 from coeld.engine.core.repetition import REPEATED_TOKENS
 from coeld.engine.core.sampler import Sampler
-from coeld.engine.serving.text.call_mask import CallMask
-from coeld.engine.serving.text.masks import Mask
 from lab.sizes import sized
 from tests.harness.chat_models import NAMES, CollectedAnswer, generated
 from tests.harness.chat_requests import INTEGER, STRING, formed, object_of
 from tests.harness.interrupted_answers import check_cuts, writing
-from tests.harness.tool_calls import LS, SHELL, TEXTS, printed, random_calls, slipped
+from tests.harness.tool_calls import LS, SHELL, TEXTS, printed, random_calls, slipped, written
 
 
 def list_of(items: dict) -> dict:
@@ -105,20 +102,36 @@ def test_a_value_of_the_wrong_type_is_left_to_the_grammar(family, choice: str) -
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("count", [2, pytest.param(sized(10, 30), marks=pytest.mark.slow)])
-def test_mending_delivers_a_required_call_whenever_the_plain_grammar_does(
-    family, monkeypatch, name: str, count: int
-) -> None:
-    text, delivered = family(name), 0
+def test_a_required_call_is_read_as_it_was_meant_or_not_at_all(family, name, count: int) -> None:
+    text = family(name)
     for seed in range(count):
         random = Random(f"{name} {seed}")
         ask, calls = random_calls(random, text, TEXTS)
         ask, output = required(text, ask, slipped(random, text, calls))
-        heard = insisting(text, ask, output)
-        for _, arguments in heard.calls:
-            validate(arguments, ask.tools[0].parameters)
-        delivered += bool(heard.calls)
-        if not heard.calls:
-            with monkeypatch.context() as patch:
-                patch.setattr(CallMask, "forbid", Mask.forbid)
-                assert not insisting(text, ask, output).calls, f"seed={seed}: {output!r}"
-    assert delivered >= count / 2
+        _, meant = required(text, ask, printed(text, calls))
+        heard = written(text, replace(ask, parallel_calls=True), output, meant)
+        outcome = heard.calls, heard.reason, heard.done["incomplete_call"]
+        assert outcome in [(calls, "tool_calls", False), ([], "length", True)], f"seed={seed}"
+
+
+@pytest.mark.parametrize("name", ["qwen", "granite"])
+@pytest.mark.parametrize(("right", "wrong"), [("ls", 'rm -r "old"'), ('"x"', '"x')])
+def test_a_required_call_with_a_broken_string_is_withheld(family, name, right, wrong) -> None:
+    text = family(name)
+    heard = insisting(text, *required(text, SHELL, printed(text, LS).replace(right, wrong)))
+    assert (heard.calls, heard.reason, heard.done["incomplete_call"]) == ([], "length", True)
+
+
+def test_a_model_that_wants_no_call_still_makes_a_required_one(family) -> None:
+    text = family("qwen")
+    plan, so_far = [*text.tokens(printed(text, LS)), text.eos_tokens[-1]], list[int]()
+
+    def step(sampler: Sampler) -> int:
+        logits = np.zeros(text.manifest.shape.vocab, np.float32)
+        logits[plan.pop(0)] = 19
+        if text.decode(so_far) in text.dialect.openers[0]:
+            logits[text.eos_tokens[-1]] = 20
+        so_far.append(sampler.choose(logits))
+        return so_far[-1]
+
+    assert generated(text, replace(SHELL, tool_choice="required"), step).calls == LS
