@@ -29,11 +29,11 @@ def clients(tiny_store, tmp_path) -> Iterator[list[httpx.Client]]:
             yield [one, other, local]
 
 
-def test_cached_tokens_counts_only_whole_pages_of_another_keys_prompt(clients) -> None:
+def test_each_key_finds_only_its_own_prompt_in_the_cache(clients) -> None:
     def cached(client: httpx.Client, prompt: list[int]) -> int:
         answer = client.post("/v1/completions", json={"prompt": prompt, "max_tokens": 1}).json()
         return answer["usage"]["prompt_tokens_details"]["cached_tokens"]
 
     prompt = [*range(5, PAGE_TOKENS + 15)]
-    assert [cached(each, prompt) for each in clients] == [0, PAGE_TOKENS, PAGE_TOKENS]
+    assert [cached(each, prompt) for each in clients] == [0, 0, 0]
     assert [cached(each, prompt) for each in clients] == [len(prompt) - 1] * 3
