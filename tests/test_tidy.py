@@ -45,6 +45,7 @@ VOCABULARY = (
     "copying", "facts", "readings", "kv_bits", "lot_sets", "sections", "layout", "shares", "demand",
     "shared_table", "status_node", "status_auction", "defaults", "pruning", "context", "workload",
     "health", "deaths", "fair_queue", "requests", "device_names", "offer", "problems",
+    "delivery",
 )  # fmt: skip
 CORE = (
     *VOCABULARY,
@@ -56,6 +57,9 @@ CORE = (
     "snapshot",
     "view",
     "summary",
+    "delivered",
+    "delivered_links",
+    "saved_workloads",
 )
 POLICIES = ("swarm.models", "swarm.storage", "swarm.table")
 """These decide on other things than layouts. Like the stages, they know neither stage nor node."""
@@ -96,7 +100,7 @@ WIRING = {
     "engine": {"__init__", "__main__", "process"},
     "agent": {
         *("__init__", "assembly", "device", "node_driver", "process", "prompt_sweeper"),
-        "status_report",
+        *("speeds_file", "status_report"),
     },
 }
 
