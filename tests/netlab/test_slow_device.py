@@ -1,0 +1,67 @@
+"""Three daemons on Wi-Fi hold Granite. One slows down without any sign of it, and then recovers."""
+
+from pathlib import Path
+
+import pytest
+
+from coeld.store.store import Store
+from coeld.swarm.delivered import TRIAL_WAITS_S, WORKING_S
+from coeld.ui.cli import main
+from lab.daemons import driver
+from lab.daemons.group import Chat
+from lab.daemons.lab_swarm import LabDevice, drain, swarm_in_lab
+from lab.network import Machine, missing
+from lab.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timing, pytest.mark.swarm, pytest.mark.measured]
+SPEED = 0.4
+"""Each device has this part of a host core, so that all three fit on one."""
+
+
+def decode_percent(device: LabDevice) -> int:
+    node = device.wait()["node"]
+    (me,) = (each for each in node["members"] if each["node"] == node["me"])
+    return (me["delivered"] or {}).get("decode_percent") or 0
+
+
+def test_work_leaves_a_device_at_six_tenths_of_its_speed_and_comes_back(
+    granite_store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys
+) -> None:
+    if reason := missing():
+        pytest.skip(reason)
+    monkeypatch.setenv("COELD_STORE", str(granite_store.root))
+    texts = set()
+
+    def answered_by(asked: LabDevice) -> str:
+        chat = Chat(asked, "Tell a long story.", 64, 240, cache_prompt=False).finish()
+        texts.add(chat.text)
+        return chat.details["coordinator"]
+
+    def ask_until(wanted, what: str, within_s: float, pause_s: float = 0.1) -> None:
+        until(
+            lambda: wanted(answered_by(slow)), what, within_s=within_s, poll_s=pause_s, clock=slow
+        )
+
+    options = {"machines": [Machine(SPEED)] * 3, "dilation": 1.25, "key": driver.new_key()}
+    with swarm_in_lab(tmp_path, [2000] * 3, "wifi", driver.GRANITE, **options) as devices:
+        drain(devices)
+        slow = devices[0]
+        assert answered_by(slow) == slow.name
+        slow.lab.equip(slow.name, Machine(0.6 * SPEED))
+        ask_until(lambda name: name != slow.name, "the slow device keeps its work", 300, 15)
+        ask_until(lambda _: any(map(decode_percent, devices[1:])), "no other is measured", 120)
+        slow_percent = decode_percent(slow)
+        assert slow_percent < 0.8 * max(map(decode_percent, devices[1:]))
+        assert answered_by(slow) != slow.name
+        assert main(["auction", "--socket", str(devices[1].socket)]) == 0
+        said = " ".join(capsys.readouterr().out.split())
+        assert f"{slow.name} has delivered {slow_percent} % in decode" in said
+        assert "tok/s measured" in said
+        assert all(each["speed_percent"] == 100 for each in slow.wait()["node"]["members"])
+
+        slow.lab.equip(slow.name, Machine(SPEED))
+        wait_s = 2 * (WORKING_S + TRIAL_WAITS_S[0])
+        ask_until(lambda name: name == slow.name, "it gets no other chance", wait_s, 15)
+        ask_until(lambda _: decode_percent(slow) > 1.25 * slow_percent, "it stays slow", 120)
+        assert answered_by(slow) == slow.name
+    assert len(texts) == 1
