@@ -5,18 +5,23 @@ single device answer by turns; gains are medians of these pairs. Predicted gains
 `coeld plan --swarm`, from what the devices have measured of themselves and their links.
 The engines have default settings, so ranks also copy their KV caches to their standbys.
 
+With --use, each swarm first answers for that long, so that its devices correct their speeds and
+links. With --leave, one device is then switched off, and a second row compares the new layout with
+the prediction from before it has run.
+
 With --against, each swarm answers by turns with one of another installed checkout instead, and the
 table has its speeds over that one's. Every phase is then repeated.
 """
 
 import argparse
 import json
+import os
 import signal
 import sys
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import groupby
+from itertools import cycle, groupby
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -26,6 +31,7 @@ from benchmarks.distributed.swarm import (
     PI_SPEED,
     SPEED_HELP,
     TEXT,
+    complete,
     request_for,
     resolve,
     swarm,
@@ -47,6 +53,7 @@ HALF_QWEN = "qwen3-24-layers"
 DENSE_QWEN = "qwen3-4b-36-layers"
 DECODE_SIZES = 8, 25
 """Tokens of the prompt and of the answer."""
+USE_TOKENS = 128
 PREFILL_HEADROOM = 1.3
 """Dilation over the devices' total speed: ranks seldom sleep in prefill, so less will do."""
 
@@ -96,6 +103,30 @@ def measure(
     return found
 
 
+def use(device: LabDevice, requests: dict[str, dict], for_s: float) -> None:
+    """Ask for each phase in turn. Decode gets longer answers, so that both have their share."""
+    longer = requests | {"decode": requests["decode"] | {"max_tokens": USE_TOKENS}}
+    turns, end_s = cycle(longer.values()), device.now() + for_s
+    while device.now() < end_s:
+        complete(device, next(turns))
+
+
+def switch_one_off(asked: LabDevice) -> None:
+    """Kill another device, and wait for the layout without it."""
+    lab, before = asked.lab, asked.wait()["node"]["routes"]["epoch"]
+    for pid in lab.pids(next(name for name in reversed(lab.addresses) if name != asked.name)):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+    def has_moved(status: dict) -> bool:
+        node = status["node"]
+        is_loaded = all(each["serving"] == each["claimed"] for each in node["members"])
+        return node["routes"]["epoch"] > before and driver.covered(status) and is_loaded
+
+    with lab.fast_forward():
+        asked.wait(has_moved, driver.DRAIN_S_MAX)
+
+
 def speeds_and_ratios(both: list[tuple[Account, Account]]) -> tuple[list[float], list[float]]:
     """The swarm's tokens per second in each round, and these over the other's."""
     speeds = [[1000 / sum(each.values()) for each in pair] for pair in both]
@@ -118,14 +149,13 @@ def phases(prompts: list[int]) -> dict[str, tuple[int, int]]:
     return {"decode": DECODE_SIZES} | {f"prefill of {n:,}": (n, 1) for n in prompts}
 
 
-def report(
-    name: str, demand: ModelDemand, asked: LabDevice, pairs: Pairs, prompts: list[int]
-) -> None:
+def report(name: str, asked: LabDevice, pairs: Pairs, forecasts: dict[str, list[float]]) -> None:
     cells = [name, ranks_by_stage(asked)]
     for phase, both in pairs.items():
         speed, gain = map(median, speeds_and_ratios(both))
-        one, many = predicted(asked, demand, *phases(prompts)[phase])
-        cells.append(f"{speed:.1f}, × {gain:.2f} ({many:.1f}, × {many / one:.2f})")
+        one, many = forecasts[phase]
+        expected = f"{many:.1f}, × {many / one:.2f}"
+        cells.append(f"{speed:.1f}, × {gain:.2f} ({expected}), {speed / many:.2f}")
     print(f"| {' | '.join(cells)} |", flush=True)
 
 
@@ -175,6 +205,11 @@ def run(store: Store, model: str, names: list[str], args: argparse.Namespace) ->
         for phase, sizes in phases(args.prompts).items()
     }
     start = partial(swarm, manifest, requests["decode"], engine={})
+
+    def forecasts_of(asked: LabDevice) -> dict[str, list[float]]:
+        sizes = phases(args.prompts).items()
+        return {phase: predicted(asked, manifest.demand(), *each) for phase, each in sizes}
+
     with nullcontext() if args.against else start([Machine(args.speed)]) as alone:
         for name in names:
             row = ROWS[name]
@@ -184,11 +219,18 @@ def run(store: Store, model: str, names: list[str], args: argparse.Namespace) ->
                 nullcontext(alone) if alone else start_row(kind=devices_of(args.against)) as other,
                 start_row() as asked,
             ):
+                use(asked, requests, args.use)
+                forecasts = forecasts_of(asked)
                 found[name] = measure(other, asked, requests, args)
                 if args.against:
                     report_against(name, other, asked, found[name])
-                else:
-                    report(name, manifest.demand(), asked, found[name], args.prompts)
+                    continue
+                report(name, asked, found[name], forecasts)
+                if args.leave:
+                    switch_one_off(asked)
+                    forecasts = forecasts_of(asked)
+                    pairs = measure(other, asked, requests, args)
+                    report(f"{name}, less one", asked, pairs, forecasts)
     return found
 
 
@@ -206,6 +248,8 @@ def main() -> int:
     parser.add_argument("--speed", type=float, default=PI_SPEED, help=SPEED_HELP)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--prompts", nargs="*", type=int, default=[512, 2048], metavar="TOKENS")
+    parser.add_argument("--use", type=float, default=0, metavar="SECONDS", help="of lab time")
+    parser.add_argument("--leave", action="store_true", help="then switch one device off")
     parser.add_argument("--json", type=Path, help="write all accounts")
     either = parser.add_mutually_exclusive_group()
     either.add_argument("--svg", type=Path, help="plot the account of lan-4; needs matplotlib")
@@ -216,7 +260,7 @@ def main() -> int:
         return 2
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
     columns = phases(arguments.prompts)
-    heading = "tok/s, gain (predicted) | ranks by stage"
+    heading = "tok/s, gain (predicted), measured over predicted | ranks by stage"
     if arguments.against:
         heading = "tok/s, over the other checkout (range) | ranks by stage (the other's)"
     print(f"| {heading} | {' | '.join(columns)} |")
