@@ -234,7 +234,7 @@ class DeliveredSpeeds:
     def _corrected(self, record: DeviceRecord) -> DeviceRecord:
         calibrated, others = self._divisors(), self._others()
         offers = [self._of(model).offers(calibrated, others[model]) for model in others]
-        by_phase = zip(*offers or [calibrated], strict=True)
+        by_phase = zip(*offers or [[*calibrated]], strict=True)
         decode, prefill = (round(geometric_mean(each)) for each in by_phase)
         return updated(
             record,

@@ -141,8 +141,8 @@ class EngineClient:
         speeds = kernels.speeds(routed, formats.pop() if len(formats) == 1 else "")
         offers = (slot.gpu.offer(*speeds) for slot in self.slots if slot.gpu.state == "active")
         gpu, pong = next(offers, None), self._pong
-        present = gpu, pong.threads, pong.work_factor, kernels.hardware
-        return Speeds(*speeds, kernels.cut_us, kernels.clock_mhz, *present)
+        calibrated = Speeds(*speeds, kernels.cut_us, kernels.clock_mhz, hardware=kernels.hardware)
+        return calibrated._replace(gpu=gpu, threads=pong.threads, work_factor=pong.work_factor)
 
     @property
     def worker_bytes(self) -> int:
