@@ -42,7 +42,7 @@ def bandwidth(sock: socket.socket, header: bytes) -> int:
     or 0 if that is unknown. The last rate alone says little, because the last acknowledgement is
     often delayed. Blocks for up to BURST_S. Raises OSError."""
     unsent, highest, highest_late = memoryview(header + bytes(BURST_BYTES_MAX)), 0, 0
-    began_s = time.monotonic()
+    began_s, previous = time.monotonic(), 0
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     while (elapsed_s := time.monotonic() - began_s) < BURST_S:
         with contextlib.suppress(BlockingIOError):
@@ -51,7 +51,8 @@ def bandwidth(sock: socket.socket, header: bytes) -> int:
         highest = max(highest, info.bytes_per_s)
         if not (unsent or info.pending):
             break
-        if elapsed_s >= SHAPED_S:
+        if elapsed_s >= SHAPED_S and info.bytes_per_s != previous:  # the kernel repeats its last
             highest_late = max(highest_late, info.bytes_per_s)
+        previous = info.bytes_per_s
         time.sleep(SAMPLE_S)
     return highest_late or highest
