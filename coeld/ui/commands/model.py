@@ -33,7 +33,6 @@ from coeld.swarm.table.aliases import (
 from coeld.ui.arguments import store_of, store_option
 from coeld.ui.client import POLL_S, socket_of
 from coeld.ui.models.install import add_download_arguments, install_with_progress
-from coeld.ui.models.last_copy import checked_copies
 from coeld.ui.models.names import stored_name, stored_names
 from coeld.ui.models.new_alias import new_alias
 from coeld.ui.models.precision import (
@@ -282,6 +281,8 @@ def _remove_everywhere(args: argparse.Namespace) -> None:
 
 
 def _remove_model(args: argparse.Namespace, store: Store, aliases: list[Alias]) -> None:
+    from coeld.ui.models.last_copy import checked_copies  # it imports asyncio, which is slow
+
     remains = unfinished(store)
     args.name = find_name(args.name, remains) or stored_name(store, args.name)
     check_unaliased(args.name, aliases, ", or add --force")
