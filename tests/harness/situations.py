@@ -85,6 +85,11 @@ SITUATIONS = {
         "",
     ),
     "unloaded": ({"node.model": None, "engine.trouble": UNLOADED}, "ready: tiny is unloaded", ""),
+    "reduced images": (
+        {"models": [TINY | {"default": True, "reduces_images": True}]},
+        "ready: tiny can answer on a swarm of 3 devices. Memory is short, so tiny sees large",
+        "",
+    ),
     "only embeddings": (EMPTY | {"models": [ENCODER]}, "ready: Embedding models", ""),
     "a second model is installed": ({"installs": [INSTALL]}, "ready: ", ""),
     "opening": ({"node.model": None, "engine.trouble": "opening"}, "starting: tiny is being", ""),

@@ -100,7 +100,7 @@ class VisionEncoder:
         if needed > read_memory().available_bytes + freed:
             raise Overloaded(
                 f"No device has {size_text(needed)} of memory free to encode an image. Send a "
-                "smaller image, lower engine.image_pixels_max, or end other programs."
+                'smaller image or `"detail": "low"`, or end other programs.'
             )
 
     def _reserve(self, size: int) -> None:
