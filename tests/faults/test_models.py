@@ -177,21 +177,21 @@ def test_a_reranker_serves_both_formats(pair: list[Device], tmp_path) -> None:
     with np.load(GOLDEN) as golden:
         logits = golden["bert-reranker"][: len(TEXTS)]
     order = np.argsort(-logits).tolist()
-    found = rerank(documents=[{"text": TEXTS[0]}, *TEXTS[1:]], top_n=3)
+    found = rerank(documents=[{"text": TEXTS[0]}, *TEXTS[1:]], top_n=3, truncate=True)
     assert [(r["index"], r["document"]["text"]) for r in found["results"]] == [
         (index, TEXTS[index]) for index in order[:3]
     ]
     scores = [row["relevance_score"] for row in found["results"]]
     assert np.allclose(scores, 1 / (1 + np.exp(-logits[order[:3]])), atol=1e-5)
     assert (found["model"], found["x_coeld"]["truncated"]) == ("ranks", [3])
-    assert rerank("/rerank", texts=TEXTS, raw_scores=True) == [
+    assert rerank("/rerank", texts=TEXTS, raw_scores=True, truncate=True) == [
         {"index": index, "score": pytest.approx(logits[index], abs=1e-4)} for index in order
     ]
     (bare,) = rerank(documents=["a"], return_documents=False)["results"]
     assert [*bare] == ["index", "relevance_score"]
     assert rerank(documents=[])["results"] == []
     assert rerank(documents=["a"], priority=1)["x_coeld"]["ignored_fields"] == ["priority"]
-    assert rerank(documents=TEXTS, truncate=False)["error"]["param"] == "documents[3]"
+    assert rerank(documents=TEXTS)["error"]["param"] == "documents[3]"
     assert "Name one of: ranks" in rerank(documents=["a"], model="mpnet")["error"]["message"]
     refusal = pair[0].request("POST", "/api/embed", {"model": "ranks", "input": "a"})[1]
     assert "ranks is not an embedding model. Name one of: mpnet" in refusal["error"]

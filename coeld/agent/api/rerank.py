@@ -53,7 +53,7 @@ async def _rerank(
     texts = _texts(params)
     model = await models.find_for("reranker", params.model)
     keep_s = keep_alive_s(params.keep_alive)
-    order = EncoderRequest(model.name, texts, params.truncate is not False, keep_s, params.query)
+    order = EncoderRequest(model.name, texts, bool(params.truncate), keep_s, params.query)
     found = await queue.embed(model, order, context.ticket)
     ranked = _ranked([logit for (logit,) in found.vectors], params)
     if params.documents is None:
