@@ -6,7 +6,9 @@ from random import Random
 
 import pytest
 
-from lab.simulation.engine import TOKEN_S
+from coeld.store.image_sizes import SMALL_PIXELS
+from coeld.wire.ipc.commands import Generate
+from lab.simulation.engine import TOKEN_S, SimEngine
 from lab.simulation.serving import ServingSwarm, run
 from tests.harness.seeds import seeds
 
@@ -31,6 +33,28 @@ def test_a_faulty_device_is_replaced_and_named_at_every_member(role, fault, cond
         await asyncio.sleep(70 if condition == "wrong" else 3)
         assert await swarm.roles() == members
         assert len(swarm.answers[-1].done.devices) == 3
+
+    run(scene)
+
+
+def test_a_coordinator_learns_whether_the_entry_is_another_device(monkeypatch) -> None:
+    received, handle = [], SimEngine.handle
+
+    def note(engine, command) -> None:
+        if isinstance(command, Generate):
+            received.append(command.ask.relayed)
+        handle(engine, command)
+
+    async def scene(swarm) -> None:
+        coordinator, entry, _third = await swarm.roles()
+        monkeypatch.setattr(SimEngine, "handle", note)
+        beyond_message_pack = {"template": {"unused": 2**64}}
+        for member, options in (coordinator, {}), (entry, {}), (entry, beyond_message_pack):
+            member.ask(5, **options)
+            await swarm.finish()
+        swarm.assert_all_answered()
+        assert [each.is_remote for each in received] == [False, True, False]
+        assert {each.image_pixels_max for each in received} == {SMALL_PIXELS}
 
     run(scene)
 

@@ -15,7 +15,8 @@ from coeld.engine.serving.generation import REPLAYED_TOKENS_MAX
 from coeld.engine.serving.jobs import JobRunner
 from coeld.engine.serving.steps import PREPARING, SMALL_REQUEST_BYTES
 from coeld.engine.serving.text import validation
-from coeld.wire.ipc.commands import Generate, TokenizeText
+from coeld.engine.serving.text.tokenizer import Context
+from coeld.wire.ipc.commands import EmbedTexts, Generate, TokenizeText
 from coeld.wire.ipc.events import ChunksDone
 from coeld.wire.ipc.failure import Failure
 from coeld.wire.requests import Admitted, Done, GenerationRequest, OutputFormat, Relayed
@@ -133,3 +134,11 @@ def test_a_long_interrupted_answer_is_replayed_beside_the_scheduler(engine, form
     engine.start("long", form, tokens, max_tokens=len(tokens) + left, repetition_guard=False)
     assert (engine.model.scheduler.active, engine.having(Done)) == ([], [])
     assert engine.end_of("long").completion_tokens == len(tokens) + left
+
+
+@pytest.mark.parametrize(("lengths", "param"), [((5,), "input"), ((4, 5), "input[1]")])
+def test_a_text_beyond_the_limit_of_its_request_is_refused_by_name(engine, lengths, param) -> None:
+    engine.model.context = Context(512, "", "")
+    engine.submit(EmbedTexts(0, "texts", [PROMPT[:n] for n in lengths], tokens_max=4))
+    failure = engine.end_of("texts")
+    assert (failure.type, failure.param) == ("ContextTooLong", param)
