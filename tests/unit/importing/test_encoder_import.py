@@ -103,7 +103,7 @@ def test_a_reranker_comes_from_the_hub_and_a_classifier_is_refused(hub, store, t
     coeld(store, "model", "add", "hf:tiny/ranks")
     assert "/v1/rerank" in capsys.readouterr().out
     coeld(store, "model", "list")
-    assert "MB, reranker, " in capsys.readouterr().out
+    assert "kB, reranker, " in capsys.readouterr().out
     edit(folder / "config.json", {"id2label": {"0": "no", "1": "maybe", "2": "yes"}})
     with pytest.raises(CoeldError, match="classifier with 3 labels"):
         coeld(store, "model", "add", "hf:tiny/ranks", "--name", "labels")
