@@ -108,9 +108,10 @@ def present(status: DaemonStatus) -> list[MemberStatus]:
 
 def away(status: DaemonStatus) -> list[KnownMember]:
     """Return the members that are not running. Only an encrypted swarm remembers its members;
-    in another, they are those that gossip calls dead."""
+    in another, they are those that gossip calls dead. One without a name never took part, because
+    its record did not arrive."""
     if not status.network.encrypted:
-        dead = (one for one in status.node.members if one.status == "dead")
+        dead = (one for one in status.node.members if one.status == "dead" and one.name)
         return [KnownMember(node=one.node, name=one.name, last_seen=None) for one in dead]
     running = {one.node for one in present(status)}
     return [one for one in status.network.members if one.node not in running]

@@ -9,7 +9,7 @@ from msgspec import structs
 
 from coeld.ui.cli import parser_for
 from tests.harness.situations import DOWNLOAD, EMPTY, NEW, SITUATIONS
-from tests.harness.verdicts import UNCOVERED, verdict_of
+from tests.harness.verdicts import ATTIC, GARAGE, KITCHEN, UNCOVERED, verdict_of
 
 
 @pytest.mark.parametrize(("changes", "headline", "command"), SITUATIONS.values(), ids=SITUATIONS)
@@ -34,3 +34,9 @@ def test_a_start_has_its_progress_outside_the_summary() -> None:
 def test_only_a_device_without_a_swarm_is_advised_to_join_one() -> None:
     assert "coeld join CODE" in verdict_of(NEW).advice
     assert "join" not in verdict_of(EMPTY).advice
+
+
+def test_a_device_whose_record_never_arrived_is_not_away() -> None:
+    unknown = KITCHEN | {"status": "dead", "name": ""}
+    changes = {"network.encrypted": False, "network.members": []}
+    assert verdict_of(changes | {"node.members": [unknown, ATTIC, GARAGE]}).state == "ready"
