@@ -13,7 +13,7 @@ from coeld.importing.importer import Precision
 from coeld.store.store import Store
 from coeld.ui.cli import main
 from coeld.wire.records import VERSION
-from lab.daemons.agents import ROOT, Daemon, alive, serving
+from lab.daemons.agents import ROOT, Daemon, alive
 from lab.models.importing import import_file, linked
 from lab.models.tiny_hybrids import write_hybrid
 from tests.harness.releases import BASELINE, INCOMPATIBLE, SOURCES, source_of
@@ -24,7 +24,7 @@ ASKED = {"prompt": "One two three", "temperature": 0, "max_tokens": 24}
 
 @contextmanager
 def swarm(folder: Path, store: Store, folders: dict[str, Path], **memory: Any) -> Iterator[Any]:
-    """A device of the coeld in each of these folders; all know the first."""
+    """A device of the coeld in each of these folders; each knows those before it."""
     devices, neighbours = [], []
     try:
         for name, home in folders.items():
@@ -39,7 +39,7 @@ def swarm(folder: Path, store: Store, folders: dict[str, Path], **memory: Any) -
                 device.loop_guard = None
             devices.append(device.start(folder=home))
             port = device.wait(lambda status: status["bus"]["broker_port"])["bus"]["broker_port"]
-            neighbours = neighbours or [f"127.0.0.1:{port}"]
+            neighbours = [*neighbours, f"127.0.0.1:{port}"]
         yield devices
     finally:
         for device in devices:
@@ -59,7 +59,8 @@ def test_a_member_below_the_lowest_level_is_named_and_not_used_until_its_upgrade
 
         def is_apart(status: dict[str, Any]) -> bool:
             states = {one["node"]: one["state"] for one in status["devices"]}
-            return serving(status) and alive(status) == 2 and states.get(node) == "incompatible"
+            is_named = states.pop(node, "") == "incompatible"
+            return is_named and [*states.values()] == ["answers alone"] * len(others)
 
         for device in others:
             status = device.wait(is_apart)
@@ -75,6 +76,7 @@ def test_a_member_below_the_lowest_level_is_named_and_not_used_until_its_upgrade
         assert [device.wait(is_apart)["node"]["routes"]["epoch"] for device in others] == epochs
 
         old.stop()
+        old.set(swarm={"neighbours": [f"127.0.0.1:{status['bus']['broker_port']}"]})
         old.start()
         for device in others:
             device.wait(lambda status: alive(status) == 3 and not status["bus"]["older"])
