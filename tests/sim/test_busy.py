@@ -61,6 +61,18 @@ def test_a_busy_rank_is_left_out_and_comes_back_without_any_move(count, share, p
     assert moved(world) == before
 
 
+def test_a_slowed_rank_stays_out_when_the_others_speed_is_corrected():
+    world = swarm_of(2, 1.3, spans=False)
+    quick, slow = world.up()
+    live(world, slow, Pace(40), 4)
+    quick.true_speed = 0.3
+    for _ in range(30):
+        world.work(quick)
+        assert quick.node.slots[0].placement.switchover.failover.slow == {slow.id}
+        live(world, slow, Pace(40), 2)
+    assert all(each.table.slow == {slow.id} for each in world.up())
+
+
 def test_a_rank_that_is_left_out_takes_over_when_the_other_dies():
     world = swarm_of(2, 1.3, spans=False)
     idle, busy = world.up()

@@ -40,9 +40,14 @@ def _corrected_works(swarm: Swarm, layout: Layout) -> dict[NodeId, int]:
     return works if is_uneven(works) else {}
 
 
-def left_out(swarm: Swarm, layout: Layout, absent: Collection[NodeId] = ()) -> frozenset[NodeId]:
+def left_out(
+    swarm: Swarm, layout: Layout, absent: Collection[NodeId] = (), kept: Collection[NodeId] = ()
+) -> frozenset[NodeId]:
     """Return the slowed holders without which requests end sooner. Standbys replace the `absent`
-    ones already. A single holder stays: requests go to a replica if that is faster."""
+    ones already. A single holder stays: requests go to a replica if that is faster.
+
+    The `kept` ones are not priced again. Their speed is not measured while they are slowed, so a
+    correction of the others' speeds would only make them look better."""
     without = swarm.gone(layout).union(absent)
     paces = {node: swarm.records[node].device.pace for node in layout.holders - without}
     slowed = sorted((pace, node) for node, pace in paces.items() if pace.percent < 100)
@@ -60,7 +65,7 @@ def left_out(swarm: Swarm, layout: Layout, absent: Collection[NodeId] = ()) -> f
             swarm.can_run(layout, fewer, offloading=False)
             and swarm.is_replaced(layout, node, without)
             and (pace.lasting or _is_standby_in_memory(swarm, layout, node))
-            and request_ns(fewer) < request_ns(without)
+            and (node in kept or request_ns(fewer) < request_ns(without))
         ):
             without = fewer
     return without.intersection(paces)

@@ -20,6 +20,8 @@ from coeld.swarm.update.grace import reserved_bytes
 from coeld.swarm.update.holdings import Wish
 from coeld.wire.layout import Layout, Standing
 
+Nodes = frozenset[NodeId]
+
 
 class Failover(NamedTuple):
     absent: frozenset[NodeId] = frozenset()
@@ -58,12 +60,12 @@ def served(swarm: Swarm, layout: Layout, absent: frozenset[NodeId]) -> LotSet:
 
 
 class Switchover:
-    def __init__(
-        self, left_out: Callable[[Swarm, Layout, frozenset[NodeId]], frozenset[NodeId]]
-    ) -> None:
-        """`left_out` takes the devices that are replaced already, and returns further holders
-        without which requests end sooner."""
+    def __init__(self, left_out: Callable[[Swarm, Layout, Nodes, Nodes], Nodes]) -> None:
+        """`left_out` takes the devices that are replaced already and those that are to stay out,
+        and returns further holders without which requests end sooner."""
         self._left_out = left_out
+        self._judged: object = None
+        """The slow holders were chosen for this layout, these absent devices and these paces."""
         self.layout: Layout | None = None
         """This layout is in use."""
         self.next: Layout | None = None
@@ -132,7 +134,10 @@ class Switchover:
 
     def _use(self, swarm: Swarm, layout: Layout) -> None:
         absent, leaving, _ = failover(swarm, layout)
-        slow = self._left_out(swarm, layout, absent | leaving)
+        paces = {n: swarm.records[n].device.pace for n in layout.holders if n in swarm.records}
+        before, self._judged = self._judged, (layout, absent | leaving, paces)
+        kept = self.failover.slow if before == self._judged else frozenset()
+        slow = self._left_out(swarm, layout, absent | leaving, kept)
         self.layout, self.failover = layout, Failover(absent | slow, leaving, slow)
         self.served = served(swarm, layout, self.failover.absent)
         self._was_complete |= self.served == swarm.demand.all_lots
