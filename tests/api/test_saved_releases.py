@@ -22,6 +22,11 @@ SAMPLES = sorted((Path(__file__).parents[1] / "samples").glob("release-*"))
 pytestmark = pytest.mark.swarm
 
 
+def has_loaded(status: dict) -> bool:
+    """A fallback that has loaded first answers until the better target has, too."""
+    return serving(status) and all(model["state"] != "loading" for model in status["models"])
+
+
 @pytest.mark.parametrize("sample", SAMPLES, ids=lambda path: path.name)
 def test_a_member_keeps_its_identity_swarm_keys_models_and_aliases(sample: Path, tmp_path) -> None:
     expected = json.loads((sample / "expected.json").read_text())
@@ -31,7 +36,7 @@ def test_a_member_keeps_its_identity_swarm_keys_models_and_aliases(sample: Path,
     state_files.write(folder / "state/identity.json", json.dumps(identity).encode())
     device = Daemon(folder, folder / "store", engine={"threads": 1}, network={"host": "localhost"})
     with running(device):
-        status = device.wait(serving)
+        status = device.wait(has_loaded)
         asked = {"model": "house", "prompt": "One two three", "max_tokens": 8}
         reply = device.request("POST", "/v1/completions", asked)[1]
         tokens = device.request("POST", "/tokens/list", {})[1]
