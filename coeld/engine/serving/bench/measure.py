@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
 from statistics import median
-from typing import Final
+from typing import Final, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
 from coeld.engine.core.request import Request, Scoring
-from coeld.engine.core.sampler import Sampler
+from coeld.engine.core.sampler import Sampler, Sampling
 from coeld.engine.model.batch import Batch, Opening, Segment, Usage
 from coeld.engine.model.native import read_memory
 from coeld.engine.model.offload.offloader import UNLIMITED
@@ -43,9 +43,11 @@ from coeld.store.store import Store
 from coeld.wire.ipc.stats import OffloadStats
 from coeld.wire.layout import Block
 
+T = TypeVar("T")
 SWEEPS: Final = 5
-SWEEP_BYTES: Final = 128 << 20
-"""Each thread reads this much to measure memory, which is more than last level caches hold."""
+SWEEP_BYTES: Final = 16 << 20, 128 << 20
+"""Each thread reads the larger size to measure memory, which is more than last level caches hold.
+A board that the model leaves little memory has small caches, and reads at least the smaller."""
 
 
 class TokenCollector:
@@ -149,9 +151,9 @@ class Speed:
     token_bytes: int
     """Decode reads this much per token."""
     memory_mb_per_s: int
-    """As many threads read memory this fast in plain sums, measured right after."""
+    """As many threads read memory this fast in plain sums, measured between the repeats."""
     bandwidth_share: float
-    """Equals token_bytes x decode speed / memory bandwidth."""
+    """Divides token_bytes x decode speed by the memory bandwidth, for each repeat apart."""
     weights_bytes: int
     kv_bytes: int
     resident_bytes: int
@@ -180,10 +182,11 @@ def bench(
     streams: int = 1,
     kv_bits: KvBits = "auto",
     backend: Backend = "native",
+    prompts: Sequence[list[int]] = (),
 ) -> Speed:
     """Time a prefill of random tokens, then a greedy decode that ignores end-of-turn, `repeats`
     times. With several `devices`, time one rank's part. With experts on disk, use another real text
-    in each repeat, sampled as answers are.
+    in each repeat, sampled as answers are. So are `prompts`, which the repeats take in turn.
 
     Raises UnknownModel, BadRequest when the tokens do not fit the model's context.
     """
@@ -194,21 +197,22 @@ def bench(
     load_s = time.perf_counter() - started
     random = np.random.default_rng(0).integers(0, manifest.shape.vocab, (streams, prompt_tokens))
     each = [random.tolist()] * (repeats + 1)
-    run = partial(run_share, devices=devices) if devices > 1 else _run
-    if model.offloader.offloading:
+    if prompts:
+        each = [[prompts[n % len(prompts)]] * streams for n in range(repeats + 1)]
+    elif model.offloader.offloading:
         each = [real_prompts(model.text, n, streams, prompt_tokens) for n in range(repeats + 1)]
-    runs = [run(model, prompts, gen_tokens) for prompts in each][1:]  # warmed up
+    sampling = AS_ANSWERS if prompts or model.offloader.offloading else None
+    run = partial(run_share, devices=devices) if devices > 1 else partial(_run, sampling=sampling)
+    runs, memory = by_turns(
+        [partial(run, model, one, gen_tokens) for one in each], partial(memory_mb_per_s, threads)
+    )
     cache_bytes = max(cache for *_times, cache in runs)
     decode = streams * gen_tokens / median(run[1] for run in runs)
     read = token_bytes(manifest, prompt_tokens + gen_tokens // 2) // devices
     give_memory_back()  # as after each answer
     resident = resident_bytes()
     offload = model.offloader.status() if model.offloader.offloading else None
-    described = model.backend.describe()
-    lots = model.experts.lots
-    model.experts.drop(lots)  # the sweep needs memory, too
-    model.offloader.pool.discard(lots)
-    memory = memory_mb_per_s(threads)
+    shares = (read * gen_tokens / run[1] / mb / 1e6 for run, mb in zip(runs, memory, strict=True))
     return Speed(
         prompt_tokens=prompt_tokens,
         gen_tokens=gen_tokens,
@@ -217,8 +221,8 @@ def bench(
         prefill_tokens_per_s=round(random.size / median(run[0] for run in runs), 1),
         decode_tokens_per_s=round(decode, 1),
         token_bytes=read,
-        memory_mb_per_s=memory,
-        bandwidth_share=round(read * decode / streams / memory / 1e6, 3),
+        memory_mb_per_s=round(median(memory)),
+        bandwidth_share=round(median(shares), 3),
         weights_bytes=manifest.weights_bytes,
         kv_bytes=cache_bytes,
         resident_bytes=resident,
@@ -227,8 +231,18 @@ def bench(
         exchanges=2 * manifest.shape.layers + 1 if devices > 1 else 0,
         streams=streams,
         offload=offload,
-        backend=described,
+        backend=model.backend.describe(),
     )
+
+
+def by_turns(
+    runs: Sequence[Callable[[], T]], bandwidth: Callable[[], int]
+) -> tuple[list[T], list[int]]:
+    """Return the results of all runs but the first, which warms up, and the memory bandwidth of
+    each. That is measured before and after the run, and the higher counts: other programs can only
+    lower it."""
+    results, bandwidths = zip(*((run(), bandwidth()) for run in runs), strict=True)
+    return [*results[1:]], [*map(max, pairwise(bandwidths))]
 
 
 def check_context(manifest: Manifest, prompt_tokens: int, gen_tokens: int) -> None:
@@ -243,20 +257,23 @@ def check_context(manifest: Manifest, prompt_tokens: int, gen_tokens: int) -> No
 def memory_mb_per_s(threads: int) -> int:
     """Return how fast `threads` threads read memory in plain sums, as the best of a few runs.
     Decode cannot be faster where nothing is reused from a cache."""
-    arrays = [np.ones(SWEEP_BYTES // 4, np.float32) for _ in range(threads)]
+    spare_bytes = host_memory().available_bytes // 2 // threads >> 20 << 20
+    size_bytes = min(max(SWEEP_BYTES[0], spare_bytes), SWEEP_BYTES[1])
+    arrays = [np.ones(size_bytes // 4, np.float32) for _ in range(threads)]
     best_s = float("inf")
     with ThreadPoolExecutor(threads, "measure.memory") as pool:
         for _ in range(SWEEPS):
             started = time.perf_counter()
             list(pool.map(read_memory, arrays))
             best_s = min(best_s, time.perf_counter() - started)
-    return int(threads * SWEEP_BYTES / best_s / 1e6)
+    return int(threads * size_bytes / best_s / 1e6)
 
 
-def _run(model: OpenModel, prompts: list[list[int]], gen_tokens: int) -> tuple[float, float, int]:
+def _run(
+    model: OpenModel, prompts: list[list[int]], gen_tokens: int, sampling: Sampling | None = None
+) -> tuple[float, float, int]:
     """Return the seconds of prefill and of decode, and bytes of the KV cache. Several prompts are
     prefilled first, and then decoded together from the prefix cache."""
-    sampling = AS_ANSWERS if model.offloader.offloading else None
 
     def request_for(prompt: list[int], tokens: int, cache: bool) -> Request:
         sampler = Sampler(sampling)

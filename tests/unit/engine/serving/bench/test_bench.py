@@ -4,6 +4,8 @@ import json
 import subprocess
 import sys
 
+from coeld.engine.serving.bench.measure import by_turns
+
 
 def bench(store, *words: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "coeld", "bench", "tiny", "--store", str(store.root), *words]
@@ -22,6 +24,15 @@ def test_every_figure_is_there(tiny, tiny_store) -> None:
     assert 0 < speed["bandwidth_share"] < 10
     assert 0 < speed["kv_bytes"] < speed["resident_bytes"]
     assert "16 tokens" in bench(tiny_store, *words).stdout
+
+
+def test_no_run_seems_faster_than_the_memory_wherever_a_disturbance_begins_or_ends() -> None:
+    for change in range(13):
+        for before, after in (100, 50), (50, 100):
+            host = iter([before] * change + [after] * 12).__next__
+            speeds, bandwidths = by_turns([host] * 6, host)
+            assert len(speeds) == 5
+            assert all(a <= b for a, b in zip(speeds, bandwidths, strict=True)), (change, before)
 
 
 def test_more_tokens_than_the_model_was_trained_for_are_refused(tiny, tiny_store) -> None:
