@@ -47,7 +47,7 @@ def decide(status: DaemonStatus, now: float) -> Verdict:
 
 
 def _of_answers(status: DaemonStatus, now: float) -> Verdict:
-    if _fallback_awaits_request(status):  # it is like an unloaded default
+    if _fallback_awaits_request(status) or _is_dormant(status):  # it is like an unloaded default
         node = structs.replace(status.node, model=None, routes=RoutesStatus())
         engine = structs.replace(status.engine, trouble=UNLOADED, load_trouble="")
         status = structs.replace(status, node=node, engine=engine)
@@ -89,6 +89,17 @@ def _fallback_awaits_request(status: DaemonStatus) -> bool:
     if fallback.state == "closed":
         return status.model_name in replaced
     return bool(replaced and status.model_name == default and status.node.routes.missing_bytes)
+
+
+def _is_dormant(status: DaemonStatus) -> bool:
+    """Return whether this device is paused and alone, and loads the model at the next request."""
+    engine, node = status.engine, status.node
+    if present(status)[1:] or not node.this_device.sparing or _can_answer(status):
+        return False
+    if engine.trouble or engine.load_trouble or node.lost_weights:
+        return False
+    shown = (one for one in status.models if one.name == status.model_name)
+    return any(not (one.missing_bytes or one.running or one.waiting) for one in shown)
 
 
 def _can_answer(status: DaemonStatus) -> bool:

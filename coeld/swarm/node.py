@@ -294,9 +294,11 @@ class Node:
         for slot in self.slots:
             cramped = any(other is not slot for other in over)
             idle = self.residency.is_idle(slot.name)
-            if cramped != slot.cramped or (idle != slot.idle and not slot.ready):
+            dormant = self.residency.is_dormant(slot.name, self.perception.present())
+            may_load_changed = (cramped, dormant) != (slot.cramped, slot.dormant)
+            if may_load_changed or (idle != slot.idle and not slot.ready):
                 slot.reconsider()
-            slot.cramped, slot.idle = cramped, idle
+            slot.cramped, slot.idle, slot.dormant = cramped, idle, dormant
             slot.decide(now)
             self._out += slot.effects()
 

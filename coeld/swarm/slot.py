@@ -106,8 +106,8 @@ class Slot:
         """See BackendChanged."""
         self.cramped = False
         """Another model still holds some of this one's memory, so nothing may be loaded."""
-        self.idle = False
-        """See Swarm.idle."""
+        self.idle = self.dormant = False
+        """`Swarm` explains these two."""
         self.join_s = JOIN_S
         self.due = NEVER
         self.rate_meter = RateMeter()
@@ -174,6 +174,7 @@ class Slot:
             suspects,
             device.complete,
             self.idle,
+            self.dormant,
         )
 
     @property
@@ -214,7 +215,8 @@ class Slot:
     def view(self, devices: DevicesView, now: float) -> SlotView:
         state = self.placement
         placement, error = (state.view(), state.holdings.load_error(now)) if state else (None, "")
-        return SlotView(devices, self.index, self._model_name, placement, self.ready, error)
+        name, dormant = self._model_name, self.dormant
+        return SlotView(devices, self.index, name, placement, self.ready, error, dormant)
 
     def reconsider(self) -> None:
         """Decide again in the next `decide`, even if no record has changed."""
@@ -253,7 +255,7 @@ class Slot:
         state.volunteer.update(swarm, in_use, self._is_stored, now)
         self._burst_meter.update(now)
 
-        may_load = serving and not self.cramped
+        may_load = serving and not (self.cramped or self.dormant)
         wish = switchover.wish(swarm, state.volunteer.is_replica)
         loads_and_drops = state.holdings.plan(wish, now, may_load)
         timers = state.holdings.due, state.volunteer.due, self._burst_meter.due

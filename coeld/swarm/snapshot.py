@@ -28,6 +28,8 @@ class Swarm:
     """The record of every present device has arrived."""
     idle: bool = False
     """This device has no request for the model."""
+    dormant: bool = False
+    """It is also paused and reaches no other, so it opens no round and loads nothing."""
 
     @property
     def me(self) -> Offer:

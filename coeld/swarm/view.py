@@ -53,6 +53,8 @@ class SlotView(Struct, frozen=True, dict=True):
     """A request would be answered, or refused for lack of memory."""
     load_error: str
     """This says why lots could not be loaded lately, or is empty if all could."""
+    dormant: bool
+    """The weights are loaded only for a request; see `Swarm.dormant`."""
 
     @property
     def lacks_memory(self) -> bool:

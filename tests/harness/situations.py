@@ -40,6 +40,7 @@ TAKING_TURNS = UNPLUGGED | SHORT | {
     "fallbacks": [HOUSE | {"targets": ["tiny", "small"], "answering": "small"}],
     "agent.default_model": "small",
 }  # fmt: skip
+PAUSED_ALONE = UNCOVERED | {"node.members": [GARAGE | {"sparing": True}]}
 FULL = {"node.members": [KITCHEN, ATTIC, GARAGE | {"disk_full": True}], "storage.full": "/store"}
 READ_ONLY = {"node.members": [KITCHEN, ATTIC, GARAGE | {"read_only": True}]}
 BAD_BLOB = {"engine.load_trouble": f"blob /store/{'a' * 64} is missing or damaged"}
@@ -53,6 +54,16 @@ SITUATIONS = {
     "well": ({}, "ready: tiny can answer on a swarm of 3 devices.", ""),
     "left after a removal": (ALONE | {"network.members": []}, "ready: tiny can answer on this", ""),
     "paused": ({"node.members": [KITCHEN | {"sparing": True}, ATTIC, GARAGE]}, "ready: ", ""),
+    "paused and alone": (
+        PAUSED_ALONE | {"network.members": [], "models": [TINY]},
+        "ready: tiny is unloaded, and the next request loads it.",
+        "",
+    ),
+    "paused, alone and asked": (
+        PAUSED_ALONE | {"network.members": [], "models": [TINY | {"waiting": 1}]},
+        "starting: tiny is being loaded.",
+        "",
+    ),
     "suspected": ({"node.members": [KITCHEN | {"status": "suspect"}, ATTIC, GARAGE]}, "ready", ""),
     "no memory for prompts": (
         {"node.members": [KITCHEN | {"lacks_kv_memory": True}, ATTIC, GARAGE]},

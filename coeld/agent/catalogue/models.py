@@ -336,7 +336,7 @@ class Models:
         slot = self._node.view.slots[client.index]
         is_covered = slot.placement is not None and not slot.lacks_memory
         is_loaded = is_covered and client.model is not None and not view.is_loading(name)
-        return is_loaded or view.residents[name].is_cramped
+        return is_loaded or view.residents[name].is_cramped or (is_covered and slot.dormant)
 
     @property
     def obstacle(self) -> str:

@@ -10,6 +10,7 @@
 | measurements or the workload promise enough of a gain (`drift`) | after DRIFT_S |
 | they do, and the layout offloads, requantizes or has a group over slow links | after GRACE_S |
 | a device that was planned as slow has its full speed again | after DRIFT_S |
+| any of that happens while this device is paused and reaches no other | at its next request |
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -49,6 +50,8 @@ NO_STANDBY: Final = Trigger("the standbys do not suffice")
 def triggers(swarm: Swarm, layout: Layout | None, offers: Sequence[Offer]) -> dict[Trigger, float]:
     """Return the triggers that hold now, and for how many seconds each must hold. `offers` are the
     records of the devices that would take part."""
+    if swarm.dormant:
+        return {}
     if layout is None:
         return {START: 0.0}
     before = {each.device: each.standing for each in layout.participants}

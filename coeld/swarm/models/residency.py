@@ -242,6 +242,12 @@ class Residency:
         use = self.uses.get(name or "", Use())
         return self.store is not None and not (use.waiting or use.running)
 
+    def is_dormant(self, name: str | None, records: Sequence[DeviceRecord]) -> bool:
+        """Return whether this device is paused and alone, and could serve an idle model."""
+        if records[1:] or not records[0].sparing or not self.is_idle(name):
+            return False
+        return name in self.models and not missing_bytes(self.models[name], records)
+
     def shares(self, records: Sequence[DeviceRecord]) -> dict[int, int]:
         """Divide this device's budget by slot. The result is empty if one model has it all."""
         if len(self.residents) < 2:
