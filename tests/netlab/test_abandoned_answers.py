@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from coeld.agent.api.coordinating import _FramesResponse
-from coeld.agent.forwarding.frame_writer import TOKENS_INTERVAL_S
+from coeld.agent.forwarding.frame_writer import INTERVAL_S_MIN
 from coeld.agent.forwarding.protocol import encode_frame
 from coeld.wire.requests import TokensSent
 from lab.network import PROFILES, Lab, missing
@@ -41,7 +41,7 @@ async def answer_endlessly(sock: socket.socket) -> None:
     async def send_message(message) -> None:
         await asyncio.get_running_loop().sock_sendall(sock, message.get("body", b""))
 
-    response = _FramesResponse(answer, SILENCE_S, TOKENS_INTERVAL_S)
+    response = _FramesResponse(answer, SILENCE_S, INTERVAL_S_MIN)
     await response({"state": {"socket": sock}}, None, send_message)
 
 

@@ -22,7 +22,7 @@ from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.forwarding import protocol
 from coeld.agent.forwarding.forwarder import Forwarder
-from coeld.agent.forwarding.frame_writer import TOKENS_INTERVAL_S, FrameWriter
+from coeld.agent.forwarding.frame_writer import FrameWriter, tokens_interval_s
 from coeld.agent.forwarding.protocol import ForwardedRequest, Frame, LoadQuery, SharedRecall
 from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.support.tasks import run_until
@@ -63,9 +63,10 @@ class Coordinating:
         return Response(status_code=204)
 
     async def _stream(self, work: Work, request: Request) -> Response:
-        entry, deadline_s = self._sender(request), self._engine.health.deadline_s
+        entry, deadline_s, streams = self._sender(request), self._engine.health.deadline_s, 1
         with contextlib.suppress(KeyError, ValueError):
             deadline_s = max(1, int(request.query_params[protocol.DEADLINE])) / 1000
+            streams = int(request.query_params[protocol.STREAMS])
 
         def answer(send: SendFrame) -> Coroutine[Any, Any, None]:
             answering = _reporting_errors(partial(work, request, entry), send)
@@ -73,8 +74,7 @@ class Coordinating:
 
         tables = (each.table for each in self._node.view.placements)
         grace_s = max((table.grace_s.get(self._forwarder.me, 0.0) for table in tables), default=0.0)
-        interval_s = min(TOKENS_INTERVAL_S, deadline_s / protocol.BEATS_PER_DEADLINE)
-        return _FramesResponse(answer, deadline_s + grace_s, interval_s)
+        return _FramesResponse(answer, deadline_s + grace_s, tokens_interval_s(streams, deadline_s))
 
     def _sender(self, request: Request) -> NodeId:
         """Raises HTTPException."""

@@ -4,8 +4,9 @@ TCP's short timers (coeld.host.retransmission) hold only while few packets are i
 wait until the earlier ones are acknowledged, and then go together; the entry acknowledges at once.
 Nagle's algorithm does not suffice, because TCP's loss recovery sends data that it holds back.
 
-Each write costs both agents processor time that their engines could use. So the tokens of a fast
-answer go a few at a time. The first token and the end of an answer are not delayed.
+Each write costs both agents processor time that their engines could use, far more than a further
+token in it does. So the tokens of a fast answer go a few at a time, and the more answers the entry
+relays, the more go together. The first token and the end of an answer are not delayed.
 """
 
 import asyncio
@@ -14,16 +15,24 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from coeld.agent.forwarding.protocol import Frame, encode_frame
+from coeld.agent.forwarding.protocol import BEATS_PER_DEADLINE, Frame, encode_frame
 from coeld.host.retransmission import LOSSES, tune, use_congestion
 from coeld.host.tcp import tcp_info
 from coeld.wire.requests import TokensSent
 
 POLL_S: Final = 0.002
-TOKENS_INTERVAL_S: Final = 0.05
-"""After a write with tokens, the next one waits this long, or until a beat is due."""
+INTERVAL_S_MIN, INTERVAL_S_MAX = 0.05, 0.25
+WRITES_PER_S: Final = 40
+"""All coordinators together aim to write to an entry at this rate."""
 QUEUED_BYTES_MAX: Final = 64 << 10
 """Beyond this, `put` waits."""
+
+
+def tokens_interval_s(streams: int, deadline_s: float) -> float:
+    """Return the wait after a write with tokens, for an entry that relays `streams` answers. It
+    ends before a beat would be missing."""
+    wanted_s = max(INTERVAL_S_MIN, streams / WRITES_PER_S)
+    return min(wanted_s, INTERVAL_S_MAX, deadline_s / BEATS_PER_DEADLINE)
 
 
 class FrameWriter:

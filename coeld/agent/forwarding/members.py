@@ -4,11 +4,13 @@ import asyncio
 import contextlib
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
 from coeld.agent.forwarding import protocol
+from coeld.agent.forwarding.merging import merged
 from coeld.agent.forwarding.protocol import LoadQuery, MemberLoad, SharedRecall
 from coeld.agent.support.http_client import HttpConnection, HttpPeer
 from coeld.agent.support.node_watch import NodeWatch
@@ -27,6 +29,8 @@ KEPT_MAX: Final = 8
 """So many idle connections to each member are kept."""
 HANDSHAKES_MAX: Final = 8
 """A member takes more connections at once for a flood; see coeld.trust.listener."""
+UNMERGED_STREAMS_MAX: Final = 2
+"""While this device relays more answers than this, a client's chunk may have several tokens."""
 OVERDUE_SHARE: Final = 0.35
 """After this share of the deadline, a beat is missing."""
 STUCK_DEADLINES: Final = 10
@@ -62,7 +66,7 @@ class MemberCalls:
         self._node, self._peer, self._doubt = node, peer, doubt
         self._health = health
         self._tasks: asyncio.TaskGroup | None = None
-        self._deliveries = 0
+        self._deliveries = self._streams = 0
         self._kept: dict[HttpConnection, tuple[NodeId, float]] = {}
         """Maps the idle connections to their members, and to the time of their last use."""
         self._handshakes = defaultdict[NodeId, asyncio.Semaphore](
@@ -107,14 +111,19 @@ class MemberCalls:
         """Send a request, and yield its events. Closing cancels it. Raises PeerError, and the
         error that the member sends."""
         received, last = bytearray(), None
-        with self._noting_failure(member.node), self._connection(member.node) as connection:
+        with (
+            self._counted_stream(),
+            self._noting_failure(member.node),
+            self._connection(member.node) as connection,
+        ):
             await self._in_time(member, self._begin(member.node, connection, path, body))
             del body
             while data := await self._next_bytes(member, connection):
                 if connection.has_old_key:  # it may be the member that was removed
                     raise PeerGone("the swarm has changed its key")
                 received += data
-                while (frame := protocol.take_frame(received)) is not None:
+                frames = iter(partial(protocol.take_frame, received), None)
+                for frame in merged(frames) if self._streams > UNMERGED_STREAMS_MAX else frames:
                     for event in frame:
                         if isinstance(event, protocol.LastEvent):
                             last = event  # the response must end first, to keep the connection
@@ -161,7 +170,16 @@ class MemberCalls:
         self, node: NodeId, connection: HttpConnection, path: str, body: bytes
     ) -> None:
         async with self._handshakes[node]:
-            await connection.stream(self._target(path), body)
+            target = f"{self._target(path)}&{protocol.STREAMS}={self._streams}"
+            await connection.stream(target, body)
+
+    @contextlib.contextmanager
+    def _counted_stream(self) -> Iterator[None]:
+        self._streams += 1
+        try:
+            yield
+        finally:
+            self._streams -= 1
 
     @contextlib.contextmanager
     def _connection(self, node: NodeId) -> Iterator[HttpConnection]:

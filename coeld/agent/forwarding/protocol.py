@@ -35,6 +35,8 @@ LOAD_PATH: Final = "/load"
 RECALL_PATH: Final = "/recall"
 SENDER: Final = "from"
 DEADLINE: Final = "deadline_ms"
+STREAMS: Final = "streams"
+"""This parameter counts the answers that the entry relays, with the requested one."""
 LENGTH_BYTES: Final = 4
 FRAME_BYTES_MAX: Final = 32 << 20
 """The largest frame has the scores of an echoed prompt, or the vectors of one request."""

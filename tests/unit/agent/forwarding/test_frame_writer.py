@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from coeld.agent.forwarding import frame_writer
-from coeld.agent.forwarding.frame_writer import FrameWriter
+from coeld.agent.forwarding.frame_writer import FrameWriter, tokens_interval_s
 from coeld.agent.forwarding.protocol import encode_frame
 from coeld.wire.requests import TokensSent
 
@@ -66,3 +66,10 @@ def test_tokens_after_the_first_go_together_and_the_first_waits_for_no_beat(ends
         running.cancel()
 
     asyncio.run(asyncio.wait_for(main(), 20))
+
+
+def test_the_writes_to_an_entry_grow_little_with_its_streams_and_never_miss_a_beat() -> None:
+    writes_per_s = [streams / tokens_interval_s(streams, 1.0) for streams in (1, 2, 4, 10, 12)]
+    assert writes_per_s == pytest.approx([20, 40, 40, 40, 48])
+    assert tokens_interval_s(64, deadline_s=60.0) == 0.25
+    assert tokens_interval_s(64, deadline_s=0.1) == 0.025
