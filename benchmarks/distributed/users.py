@@ -74,8 +74,8 @@ class Scene(NamedTuple):
 
 
 SCENES = {
-    "smollm2": Scene(driver.MODEL, 1, 12, 1.0, 96),
-    "qwen": Scene("qwen3-48-layers", 4, 8, 0.35, 12),
+    "smollm2": Scene(driver.MODEL, 1, 12, 1.0, 192),
+    "qwen": Scene("qwen3-48-layers", 4, 8, 0.35, 64),
 }
 
 
@@ -148,7 +148,7 @@ def warm_up(devices: Sequence[LabDevice], scene: Scene) -> None:
             answered(devices, scene._replace(answer_tokens=2))
             return
         for _ in range(WARMING_ROUNDS_MAX):
-            chats = answered(devices, scene._replace(answer_tokens=2 * scene.answer_tokens))
+            chats = answered(devices, scene)
             if len(coordinators(chats)) == len(devices):
                 break
 
@@ -156,7 +156,7 @@ def warm_up(devices: Sequence[LabDevice], scene: Scene) -> None:
 def kill_one(devices: Sequence[LabDevice], scene: Scene, expected: Sequence[Chat]) -> None:
     """Kill a coordinator other than the entry in mid-answer. Raises Failed if a text changes."""
     victim = next(each for each in devices[1:] if each.name in coordinators(expected))
-    chats = [chat.until(8) for chat in begin_chats(devices, scene)]
+    chats = [chat.until(4) for chat in begin_chats(devices, scene)]
     victim.kill()
     if [chat.finish().text for chat in chats] != [chat.text for chat in expected]:
         raise driver.Failed(f"a text has changed after {victim.name} was killed")
