@@ -24,8 +24,6 @@ class Prediction(NamedTuple):
 
     token_us: int
     prefill_tokens_per_s: float
-    cache_tokens: int | None = None
-    """A request must not be longer, if the layout's context length does not apply there."""
     offload_slowdown: float = 1.0
     """A token takes this many times as long as it would with all experts in memory."""
 
@@ -40,18 +38,29 @@ def route_of(swarm: Swarm, layout: Layout, absent: Collection[NodeId]) -> tuple[
     return route if all(n in swarm.records for stage in route for n in ranks(stage)) else ()
 
 
+def route_model(
+    swarm: Swarm, layout: Layout, route: Sequence[StageBlocks], context_tokens: int = 0
+) -> CostModel:
+    """Return the cost model of a route that this device coordinates, for the layout's workload."""
+    nodes = {swarm.me.origin, *(node for stage in route for node in ranks(stage))}
+    fleet = fleet_of(swarm.demand, [swarm.records[n] for n in nodes], layout.workload)
+    return CostModel(fleet, _is_offloading(swarm, layout), context_tokens)
+
+
+def _is_offloading(swarm: Swarm, layout: Layout) -> bool:
+    return layout.offloading or (bool(swarm.gone(layout)) and not layout.requantized)
+
+
 def predict(
     swarm: Swarm, layout: Layout, route: Sequence[StageBlocks], context_tokens: int = 0
 ) -> Prediction | None:
     me = swarm.me.origin
     if not route or me not in swarm.records:
         return None
-    nodes = {me, *(node for stage in route for node in ranks(stage))}
-    offloading = layout.offloading or (bool(swarm.gone(layout)) and not layout.requantized)
-    fleet = fleet_of(swarm.demand, [swarm.records[n] for n in nodes])
-    model = CostModel(fleet, offloading, context_tokens)
+    model = route_model(swarm, layout, route, context_tokens)
+    offloading = _is_offloading(swarm, layout)
     prompt_ns, token_ns = model.prompt_ns(route, me, PROMPT_TOKENS), sum(model.token(route, me))
-    in_memory = CostModel(fleet, False, context_tokens) if offloading else model
+    in_memory = CostModel(model.fleet, False, context_tokens) if offloading else model
     slowdown = token_ns / max(1, sum(in_memory.token(route, me)))
     prefill_tokens_per_s = PROMPT_TOKENS * 1e9 / max(1, prompt_ns)
     return Prediction(token_ns // 1000, prefill_tokens_per_s, offload_slowdown=slowdown)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from coeld.agent.forwarding.choice import RequestOutline, by_finish, candidates
+from coeld.agent.forwarding.choice import Candidate, RequestOutline, by_finish, candidates
 from coeld.agent.forwarding.protocol import MemberLoad
 from coeld.ids import NodeId
 from coeld.planning.fleet import read_fleet
@@ -24,7 +24,7 @@ from coeld.swarm.deployment.fleet import LAN, FleetLink, fleet_of
 from coeld.swarm.deployment.price import Times, times
 from coeld.swarm.events import Answered, AnswersRunning, Effect, StoreChecked
 from coeld.swarm.sim.device import Spec
-from coeld.swarm.summary import Prediction, route_of
+from coeld.swarm.summary import route_of
 from coeld.wire.ipc.node import LoadLots, SetRoutes
 from coeld.wire.layout import Layout, StageBlocks, shares
 from coeld.wire.workload import WorkloadSummary
@@ -213,8 +213,8 @@ class Crowd(World):
         questions = self.assigned[node]
         return MemberLoad(len(questions), sum(each.unread_tokens for each in questions))
 
-    def _speeds(self, entry: Device) -> dict[NodeId, Prediction]:
-        def derive() -> dict[NodeId, Prediction]:
+    def _speeds(self, entry: Device) -> dict[NodeId, Candidate]:
+        def derive() -> dict[NodeId, Candidate]:
             swarm, layout = entry.node.view.slots[0].swarm, entry.table.layout
             absent = entry.table.absent
             if layout.blocks(absent | swarm.suspects):

@@ -2,14 +2,15 @@
 
 Members whose requests take the same route have one *candidate* between them, which every member
 derives from the same records. So the requests for a group meet in one scheduler, and share its
-batches. Each replica is a candidate of its own.
+batches. Each replica is a candidate of its own. Requests that share a candidate are timed as the
+auction times them (coeld.swarm.deployment.price).
 """
 
 import dataclasses
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -17,14 +18,16 @@ from coeld.agent.forwarding.protocol import MemberLoad
 from coeld.ids import NodeId
 from coeld.swarm.deployment.bursts import answers_alone, cache_tokens
 from coeld.swarm.deployment.fleet import EQUAL_WITHIN
+from coeld.swarm.deployment.price import times
 from coeld.swarm.snapshot import Swarm
-from coeld.swarm.summary import Prediction, predict, route_of
+from coeld.swarm.summary import Prediction, predict, route_model, route_of
 from coeld.wire.conversations import digests
 from coeld.wire.demand import Installed
 from coeld.wire.layout import Layout, StageBlocks, ranks
 from coeld.wire.records import DeviceRecord
 from coeld.wire.requests import GenerationRequest
 from coeld.wire.rollout import RolloutPhase
+from coeld.wire.routes import ACTIVE_MAX, active_max
 
 CHARS_PER_TOKEN: Final = 4
 """The entry does not tokenize, because it may be slow or lack the memory."""
@@ -34,8 +37,6 @@ ESTIMATE_MARGIN: Final = 4
 """A request may have so many times its estimated tokens."""
 TURNS_MAX: Final = 3
 """The cache is searched for this many of a conversation's earlier prompts."""
-BATCH_SHARE: Final = 0.6
-"""Each other request adds this share to the time of a token."""
 FETCH_SHARE: Final = 0.1
 FETCH_TOKENS_MIN: Final = 256
 """Fetching tokens from another member's cache takes that share of their prefill, but a prefix of
@@ -75,6 +76,24 @@ class RequestOutline(NamedTuple):
         return max((self.earlier.get(digest, 0) for digest in cached), default=0)
 
 
+class Candidate(NamedTuple):
+    """Predicts the speeds of a member that may coordinate. The first two are a lone request's."""
+
+    token_us: int
+    prefill_tokens_per_s: float
+    delay_us: Callable[[int], int] = lambda _others: 0
+    """It returns what a number of other requests add to each token: by their part of a batch, by
+    the prompts of their successors, and by waiting if they outnumber the places."""
+    places: int = ACTIVE_MAX
+    """The member runs this many requests at once."""
+    cache_tokens: int | None = None
+    """A request must not be longer, if the layout's context length does not apply there."""
+
+    def may_overflow(self, outline: RequestOutline) -> bool:
+        tokens = outline.prompt_tokens + outline.answer_tokens
+        return self.cache_tokens is not None and self.cache_tokens < ESTIMATE_MARGIN * tokens
+
+
 def outline_of(ask: GenerationRequest) -> RequestOutline:
     answer_tokens = ANSWER_TOKENS if ask.max_tokens is None else min(ask.max_tokens, ANSWER_TOKENS)
     if not (messages := ask.messages):
@@ -99,7 +118,7 @@ def outline_of(ask: GenerationRequest) -> RequestOutline:
 
 def candidates(
     swarm: Swarm, layout: Layout, absent: Collection[NodeId], left_out: Collection[NodeId]
-) -> dict[NodeId, Prediction]:
+) -> dict[NodeId, Candidate]:
     """Return the best coordinator of each route, with its speeds. Standbys replace the `absent`
     holders. A member that is paused or switching versions coordinates for no other."""
     routes = defaultdict[tuple[StageBlocks, ...], list[Swarm]](list)
@@ -122,7 +141,7 @@ def tokens_of(encoder: Installed, texts: Sequence[str], query: str) -> int:
 
 def encoder_candidates(
     encoder: Installed, records: Sequence[DeviceRecord], left_out: Collection[NodeId]
-) -> dict[NodeId, Prediction]:
+) -> dict[NodeId, Candidate]:
     """Return the members that have this version. Paused or failing ones are the last resort."""
     version = encoder.name, encoder.release
     holders = [r for r in records if any((m.name, m.release) == version for m in r.installed)]
@@ -130,7 +149,7 @@ def encoder_candidates(
     size_mb = max(1, encoder.disk_bytes) / 1e6
     return _leveled(
         {
-            r.origin: Prediction(0, max(1, r.pace.of(r.row_mb_per_s)) / size_mb)
+            r.origin: Candidate(0, max(1, r.pace.of(r.row_mb_per_s)) / size_mb)
             for r in able or holders
         }
     )
@@ -138,60 +157,96 @@ def encoder_candidates(
 
 def _best(
     views: Sequence[Swarm], layout: Layout, route: Sequence[StageBlocks]
-) -> tuple[NodeId, Prediction]:
+) -> tuple[NodeId, Candidate]:
     """Each of `views` shows the swarm as one member of the route sees it."""
     holders = {node for stage in route for node in ranks(stage)}
 
     def promise(view: Swarm) -> tuple[bool, int, NodeId]:
         return view.me.origin not in holders, -view.me.device.kernel_mb_per_s, view.me.origin
 
+    compared = {view.me.origin: view for view in sorted(views, key=promise)[:MEMBERS_MAX]}
     speeds = {
-        view.me.origin: found
-        for view in sorted(views, key=promise)[:MEMBERS_MAX]
-        if (found := predict(view, layout, route))
+        node: found for node, view in compared.items() if (found := predict(view, layout, route))
     }
     best_us = min(each.token_us for each in speeds.values())
     equal = (node for node, each in speeds.items() if each.token_us <= SAME_SPEED * best_us)
     node = min(equal, key=lambda node: (node not in holders, node))
-    return node, speeds[node]
+    return node, _candidate(compared[node], layout, route, speeds[node])
 
 
-def _leveled(speeds: Mapping[NodeId, Prediction]) -> dict[NodeId, Prediction]:
+def _candidate(
+    view: Swarm, layout: Layout, route: Sequence[StageBlocks], lone: Prediction
+) -> Candidate:
+    """The times of several requests are computed when they are first needed, and then kept."""
+    node, device = view.me.origin, view.me.device
+    model = cache(partial(route_model, view, layout, route))
+    request_ns = cache(lambda requests: times(model(), route, node, requests).request_ns)
+
+    def delay_us(others: int) -> int:
+        return (request_ns(1 + others) - request_ns(1)) // 1000 if others else 0
+
+    places = active_max(device.requests_max, len(route), device.requests_per_stage) or ACTIVE_MAX
+    return Candidate(lone.token_us, lone.prefill_tokens_per_s, delay_us, places)
+
+
+def _leveled(speeds: Mapping[NodeId, Candidate]) -> dict[NodeId, Candidate]:
     """Give the best speeds to all that come close, because measurements of equal devices differ."""
     best_us = min((each.token_us for each in speeds.values()), default=0)
     best_per_s = max((each.prefill_tokens_per_s for each in speeds.values()), default=0)
 
-    def leveled(own: Prediction) -> Prediction:
+    def leveled(own: Candidate) -> Candidate:
         token_us, per_s = own.token_us, own.prefill_tokens_per_s
-        return Prediction(
-            best_us if token_us <= EQUAL_WITHIN * best_us else token_us,
-            best_per_s if EQUAL_WITHIN * per_s >= best_per_s else per_s,
+        return own._replace(
+            token_us=best_us if token_us <= EQUAL_WITHIN * best_us else token_us,
+            prefill_tokens_per_s=best_per_s if EQUAL_WITHIN * per_s >= best_per_s else per_s,
         )
 
     return {node: leveled(own) for node, own in speeds.items()}
 
 
+def _delays_us(
+    speeds: Mapping[NodeId, Candidate], loads: Mapping[NodeId, MemberLoad]
+) -> dict[NodeId, int]:
+    """Return what each member's load adds to a token. Those with equal loads are leveled too."""
+    delays = {node: speeds[node].delay_us(load.requests) for node, load in loads.items()}
+    best: dict[int, int] = {}
+    for node in sorted(delays, key=delays.__getitem__):
+        least = best.setdefault(loads[node].requests, delays[node])
+        if delays[node] <= EQUAL_WITHIN * least:
+            delays[node] = least
+    return delays
+
+
+def finish_times_s(
+    me: NodeId,
+    speeds: Mapping[NodeId, Candidate],
+    loads: Mapping[NodeId, MemberLoad],
+    outline: RequestOutline,
+    cached: Mapping[NodeId, int],
+) -> dict[NodeId, float]:
+    """Predict how long the request takes on each member of `loads`. `cached` counts the tokens of
+    its prompt that each of them has."""
+    anywhere, delays_us = max(cached.values(), default=0), _delays_us(speeds, loads)
+
+    def finish_s(node: NodeId) -> float:
+        speed, elsewhere = speeds[node], anywhere - cached[node]
+        fetched = min(elsewhere, FETCH_TOKENS_MIN + FETCH_SHARE * elsewhere)
+        prompt_tokens = loads[node].prompt_tokens + outline.prompt_tokens - anywhere + fetched
+        token_s = (speed.token_us + delays_us[node]) / 1e6
+        own_s = prompt_tokens / speed.prefill_tokens_per_s + outline.answer_tokens * token_s
+        return own_s if node == me else own_s + FORWARD_S
+
+    return {node: finish_s(node) for node in loads}
+
+
 def by_finish(
     me: NodeId,
-    speeds: Mapping[NodeId, Prediction],
+    speeds: Mapping[NodeId, Candidate],
     loads: Mapping[NodeId, MemberLoad],
     outline: RequestOutline,
 ) -> list[NodeId]:
     """Sort the members of `loads` by when they would finish the request. Those whose memory may be
     too small for it come last."""
     cached = {node: outline.cached_tokens(load.cached) for node, load in loads.items()}
-    anywhere = max(cached.values(), default=0)
-
-    def finish_s(node: NodeId) -> float:
-        speed, load, elsewhere = speeds[node], loads[node], anywhere - cached[node]
-        fetched = min(elsewhere, FETCH_TOKENS_MIN + FETCH_SHARE * elsewhere)
-        prompt_tokens = load.prompt_tokens + outline.prompt_tokens - anywhere + fetched
-        token_s = speed.token_us / 1e6 * (1 + BATCH_SHARE * load.requests)
-        own_s = prompt_tokens / speed.prefill_tokens_per_s + outline.answer_tokens * token_s
-        return own_s if node == me else own_s + FORWARD_S
-
-    def may_overflow(node: NodeId) -> bool:
-        most, tokens = speeds[node].cache_tokens, outline.prompt_tokens + outline.answer_tokens
-        return most is not None and most < ESTIMATE_MARGIN * tokens
-
-    return sorted(loads, key=lambda node: (may_overflow(node), finish_s(node), node))
+    took_s = finish_times_s(me, speeds, loads, outline, cached)
+    return sorted(loads, key=lambda node: (speeds[node].may_overflow(outline), took_s[node], node))

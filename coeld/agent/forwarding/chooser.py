@@ -14,12 +14,11 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Final
 
-from coeld.agent.forwarding.choice import RequestOutline, by_finish
+from coeld.agent.forwarding.choice import Candidate, RequestOutline, by_finish
 from coeld.agent.forwarding.ledger import PREFIXES_MAX, Ledger
 from coeld.agent.forwarding.members import Awaited, MemberCalls
 from coeld.agent.forwarding.protocol import LoadQuery, MemberLoad
 from coeld.ids import ModelHash, NodeId
-from coeld.swarm.summary import Prediction
 
 ASKED_MAX: Final = 8
 """This many members are asked for their load at a time."""
@@ -29,7 +28,7 @@ ASKED_MAX: Final = 8
 class PendingChoice:
     model: ModelHash
     outline: RequestOutline
-    candidates: Callable[[], Mapping[NodeId, Prediction]]
+    candidates: Callable[[], Mapping[NodeId, Candidate]]
     awaited: Callable[[NodeId], Awaited] = Awaited
 
 
@@ -58,7 +57,7 @@ class Chooser:
         return node, outline.prompt_tokens - outline.cached_tokens(load.cached)
 
     async def _asked(
-        self, choice: PendingChoice, speeds: Mapping[NodeId, Prediction], ahead: list[NodeId]
+        self, choice: PendingChoice, speeds: Mapping[NodeId, Candidate], ahead: list[NodeId]
     ) -> dict[NodeId, MemberLoad]:
         """Ask some of the members that may be `ahead` of this one, and rank those that answer."""
         query = LoadQuery(choice.model, choice.outline.searched)
@@ -81,7 +80,7 @@ class Chooser:
             del self._sent_to[next(iter(self._sent_to))]
 
     def _at_best(
-        self, choice: PendingChoice, speeds: Mapping[NodeId, Prediction]
+        self, choice: PendingChoice, speeds: Mapping[NodeId, Candidate]
     ) -> tuple[dict[NodeId, MemberLoad], list[NodeId]]:
         """Rank the members as if the others were idle, and return those ahead of this one."""
         idle = MemberLoad(cached=tuple(choice.outline.earlier))
@@ -91,7 +90,7 @@ class Chooser:
     def _ranked(
         self,
         choice: PendingChoice,
-        speeds: Mapping[NodeId, Prediction],
+        speeds: Mapping[NodeId, Candidate],
         known: dict[NodeId, MemberLoad],
     ) -> dict[NodeId, MemberLoad]:
         """Add what this device knows to the loads, and put the first to finish first."""

@@ -8,14 +8,13 @@ from typing import Final
 from coeld.agent.engine_link.embedding_client import EncoderRequest
 from coeld.agent.engine_link.engine_client import EngineClient
 from coeld.agent.forwarding import protocol
-from coeld.agent.forwarding.choice import RequestOutline, encoder_candidates, tokens_of
+from coeld.agent.forwarding.choice import Candidate, RequestOutline, encoder_candidates, tokens_of
 from coeld.agent.forwarding.chooser import PendingChoice
 from coeld.agent.forwarding.forwarder import Forwarder
 from coeld.agent.forwarding.members import Awaited
 from coeld.agent.support.node_watch import NodeWatch
 from coeld.errors import CoeldError, ModelError, NoModel, PeerError, PeerGone, Starting, Unavailable
 from coeld.ids import NodeId
-from coeld.swarm.summary import Prediction
 from coeld.wire.demand import Installed
 from coeld.wire.requests import Embedded
 
@@ -59,7 +58,7 @@ class EncoderForwarder:
             with contextlib.suppress(CoeldError):
                 await self._attempt(node, EncoderRequest(model.name, [], keep_alive_s=0), 0)
 
-    def _candidates(self, model: Installed, failed: Collection[NodeId]) -> dict[NodeId, Prediction]:
+    def _candidates(self, model: Installed, failed: Collection[NodeId]) -> dict[NodeId, Candidate]:
         devices = self._node.view.devices
         records = [each for each in devices.present if each.origin not in failed]
         left_out = {*self._engine.health.excluded_coordinators(), *devices.suspects}

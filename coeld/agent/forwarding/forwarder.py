@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.forwarding import protocol
-from coeld.agent.forwarding.choice import RequestOutline, candidates, outline_of
+from coeld.agent.forwarding.choice import Candidate, RequestOutline, candidates, outline_of
 from coeld.agent.forwarding.chooser import Chooser, PendingChoice
 from coeld.agent.forwarding.continuation import Continuation
 from coeld.agent.forwarding.ledger import Ledger
@@ -49,7 +49,6 @@ from coeld.swarm.health.attempts import (
     WaitUntil,
 )
 from coeld.swarm.health.quarantine import Quarantine
-from coeld.swarm.summary import Prediction
 from coeld.wire.deaths import ID_BITS
 from coeld.wire.health import Condition, HealthTable
 from coeld.wire.ipc.node import RequestsCounted
@@ -96,7 +95,7 @@ class Forwarder:
         """Counts what the engine does not: relayed requests and their tokens."""
         self.chooser = Chooser(self.me, self.members, self.ledger)
         self._quarantine = Quarantine()
-        self._speeds: dict[int, tuple[object, dict[NodeId, Prediction]]] = {}
+        self._speeds: dict[int, tuple[object, dict[NodeId, Candidate]]] = {}
         """Holds the candidates of each slot, with the inputs that they were computed from."""
         self._views: dict[int, tuple[object, ServingView | None]] = {}
         """Does the same for the views of slots whose model is not open here."""
@@ -180,7 +179,7 @@ class Forwarder:
 
     # The choice
 
-    def _candidates(self, job: _Job) -> dict[NodeId, Prediction]:
+    def _candidates(self, job: _Job) -> dict[NodeId, Candidate]:
         may_forward = job.can_forward and job.attempts.may_forward
         return self._coordinators(job.client, job.attempts.failures) if may_forward else {}
 
@@ -197,7 +196,7 @@ class Forwarder:
 
     def _coordinators(
         self, client: ModelClient, without: Iterable[NodeId]
-    ) -> dict[NodeId, Prediction]:
+    ) -> dict[NodeId, Candidate]:
         if (view := self._serving(client)) is None:
             return {}
         (swarm, layout, absent), devices = view, self._node.view.devices

@@ -2,22 +2,25 @@
 
 from dataclasses import replace
 
-from coeld.agent.forwarding.choice import by_finish, candidates, outline_of
+from coeld.agent.forwarding.choice import Candidate, by_finish, candidates, outline_of
 from coeld.agent.forwarding.protocol import MemberLoad, can_carry
+from coeld.swarm.deployment.cost import CostModel
+from coeld.swarm.deployment.fleet import fleet_of
+from coeld.swarm.deployment.price import Pricing
+from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim.device import Spec
 from coeld.swarm.sim.world import MODEL
-from coeld.swarm.summary import Prediction
 from coeld.wire.requests import GenerationRequest, Message, Tool
 from lab.simulation.simulated import World
 
 DEMAND = replace(MODEL, layers=12, top_k=2, lot_bytes=4_000_000, hidden=256).carrying()
 WHOLE = DEMAND.bytes_of(DEMAND.all_lots)
-EQUAL = dict.fromkeys("abc", Prediction(50_000, 100.0))
+EQUAL = dict.fromkeys("abc", Candidate(50_000, 100.0, lambda others: 30_000 * others))
 IDLE = MemberLoad()
 
 
 def settled(*specs: Spec) -> World:
-    world = World(0, specs, DEMAND)
+    world = World(0, specs, DEMAND, NodeConfig(requests_max=4))
     world.start_all()
     world.run(20)
     return world
@@ -51,6 +54,16 @@ def test_a_slow_device_leaves_its_requests_to_a_fast_one() -> None:
     assert (
         by_finish(slow, speeds, dict.fromkeys(speeds, IDLE), outline_of(chat("", "Hi")))[0] == fast
     )
+
+
+def test_further_requests_cost_what_the_auction_has_priced() -> None:
+    world = settled(*[Spec(DEMAND.trunk_bytes + WHOLE // 2)] * 4)
+    swarm, layout = world.device(0).node.slots[0].swarm, world.layout
+    (candidate,) = candidates(swarm, layout, (), ()).values()
+    pricing = Pricing(CostModel(fleet_of(DEMAND, swarm.present, layout.workload)))
+    priced_ns = [pricing.on_blocks(layout.primary, count).request_ns for count in range(1, 10)]
+    delays_us = [(each - priced_ns[0]) // 1000 for each in priced_ns]
+    assert ([*map(candidate.delay_us, range(9))], candidate.places) == (delays_us, 4)
 
 
 def test_a_tie_stays_and_a_busy_device_passes_it_on() -> None:

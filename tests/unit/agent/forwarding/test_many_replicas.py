@@ -4,15 +4,14 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import ExitStack
 
-from coeld.agent.forwarding.choice import RequestOutline
+from coeld.agent.forwarding.choice import Candidate, RequestOutline
 from coeld.agent.forwarding.chooser import ASKED_MAX, Chooser, PendingChoice
 from coeld.agent.forwarding.ledger import Ledger
 from coeld.agent.forwarding.members import Awaited
 from coeld.agent.forwarding.protocol import LoadQuery, MemberLoad
-from coeld.swarm.summary import Prediction
 
 REPLICAS = [f"{number:016x}" for number in range(30)]
-SPEEDS = dict.fromkeys(REPLICAS, Prediction(50_000, 100.0))
+SPEEDS = dict.fromkeys(REPLICAS, Candidate(50_000, 100.0, lambda others: 30_000 * others))
 NEW = RequestOutline(100, 100)
 
 
