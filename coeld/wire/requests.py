@@ -8,10 +8,12 @@ To add a sampler option, give `GenerationRequest` and coeld.engine.core.sampler.
 the same name, and parse it in coeld.agent.api.openai.request.
 """
 
+from enum import Enum
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct, field
 
+from coeld.ids import NodeId
 from coeld.wire.deaths import Uint32
 from coeld.wire.defaults import Effort as Effort
 from coeld.wire.fair_queue import NO_TICKET, Ticket
@@ -102,6 +104,21 @@ class Relayed(Struct, frozen=True, kw_only=True):
     """The prompt of the earlier coordinator had this checksum."""
     trace_id: Uint32 = 0
     """See coeld.wire.deaths."""
+
+
+class Drill(Struct, frozen=True):
+    """Has an answer go on without a device after some tokens; see coeld.engine.core.drill."""
+
+    node: NodeId
+    after_tokens: Annotated[int, Meta(ge=1)]
+
+
+class DrillObstacle(Enum):
+    """Says why a drill has ended early. The name is the `code` of its error."""
+
+    BUSY = "the devices had other work"
+    NO_STANDBY = "no standby can replace that device"
+    NOT_READY = "a standby has not loaded its share, or has no memory for the KV cache"
 
 
 class GenerationRequest(Struct, frozen=True, kw_only=True):
@@ -214,6 +231,10 @@ class GenerationRequest(Struct, frozen=True, kw_only=True):
     relayed: Relayed | None = None
     """This lets another engine continue the answer: see coeld.agent.forwarding."""
     cache_salt: str = ""
+    dictated: tuple[int, ...] = ()
+    """The answer begins with these tokens, whatever the model would choose."""
+    drill: Drill | None = None
+    """Only /bench sets these two."""
 
     @property
     def cache_scope(self) -> bytes:

@@ -75,7 +75,7 @@ class Opener:
             fallback=self._router.fallback(),
             shared_prefixes=tuple(each.shared_prefixes for each in numbers),
             tenants=tuple(each.tenant for each in numbers),
-            optional=tuple(number for each, number in numbers.items() if each.optional),
+            optional=tuple(n for each, n in numbers.items() if each.optional or each.drill),
         )
         found = pipeline.open(opening)
         return {

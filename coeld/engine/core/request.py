@@ -21,7 +21,7 @@ from coeld.sizing.context import PAGE_TOKENS
 from coeld.sizing.facts import ModelDemand
 from coeld.wire.deaths import ID_BITS, WorkItem
 from coeld.wire.fair_queue import NO_TICKET, Ticket
-from coeld.wire.requests import PRIVATE_TAG_BITS, PromptProgress
+from coeld.wire.requests import PRIVATE_TAG_BITS, Drill, PromptProgress
 
 REPLAY_TOKENS_MIN: Final = 8
 """This many tokens are computed in the time of one, because reading the weights dominates."""
@@ -84,6 +84,8 @@ class Request:
     """Nobody waits for it, so it is cancelled when one of its devices has other work."""
     is_test: bool = False
     """It tests this device; see coeld.engine.serving.self_test."""
+    drill: Drill | None = None
+    """See coeld.engine.core.drill."""
     is_remote: bool = False
     """Another device has forwarded it, and continues it elsewhere if it fails."""
     ticket: Ticket = NO_TICKET

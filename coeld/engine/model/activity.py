@@ -28,6 +28,11 @@ class Activity:
         return bool(self._working)
 
     @property
+    def is_shared(self) -> bool:
+        """Return whether it has more than one piece of work."""
+        return len(self._working) > 1
+
+    @property
     def wait_s(self) -> float:
         """Return the least time until the device is quiet, or 0 if it is."""
         return QUIET_S if self.busy else max(0.0, self._quiet_at_s - self._clock())

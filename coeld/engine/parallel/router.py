@@ -43,6 +43,8 @@ class Router:
         """A request tests this device, so the route includes it."""
         self.suspect: NodeId | None = None
         """This device has returned NaN, and is left out to see whether its standby does too."""
+        self.left_out: NodeId | None = None
+        """A drill leaves this device out, although nothing is wrong with it."""
 
     @property
     def avoided(self) -> dict[NodeId, str]:
@@ -65,6 +67,7 @@ class Router:
             requantized = (n for n in range(layers) if held.requantized >> n * experts & 1)
             return Route(own, tuple(requantized))
         gone, avoided = layout.devices - {self._me, *table.addresses}, {*self.avoided}
+        avoided |= {self.left_out} if self.left_out else set()
         absent = table.absent - (table.slow & self.needed)
         if self.is_testing:
             avoided, absent = avoided - {self._me}, absent - {self._me} | self._relieved(layout)
@@ -99,7 +102,7 @@ class Router:
             return ()
         handing_over = self._previous if self._health.clock() < self._handover_until_s else set()
         away = table.absent - table.slow - handing_over
-        present = table.addresses.keys() - away - self.avoided.keys()
+        present = table.addresses.keys() - away - {*self.avoided, self.left_out}
         return tuple(sorted(present, key=lambda n: (n not in layout.devices, n))[:SOURCES_MAX])
 
     def leave(self, route: Route) -> None:

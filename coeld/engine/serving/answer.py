@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, Protocol
 from msgspec import convert
 from msgspec.structs import replace
 
+from coeld.engine.core.dictation import Dictation
 from coeld.engine.core.repetition import RepetitionGuard, requested_count
 from coeld.engine.core.request import EchoRequest, FinishReason, Request
 from coeld.engine.core.sampler import Sampler
@@ -128,6 +129,7 @@ def request_for(
     tokens_max = context.room(prompt.tokens, ask.max_tokens, param)
     text.check(ask.logit_bias, "logit_bias")
     text.check(ask.stop_token_ids, "stop_token_ids")
+    text.check(ask.dictated, "dictated")
     reasons = _thoughts(text, ask, prompt.source) is not None
     recommended = recommended_for(ask, text.manifest, reasons)
     sampler = Sampler(
@@ -136,7 +138,7 @@ def request_for(
         rules=prepared.mask,
         top_logprobs=ask.logprobs,
         guard=_guard(text, ask, prompt.tokens),
-        budget=prepared.budget,
+        budget=Dictation(ask.dictated) if ask.dictated else prepared.budget,
     )
     echo = PromptEcho(ask, prompt.tokens, text, sink.send) if ask.echo else None
     output = OutputProcessor(ask, text, prepared, sampler, context, echo, sink, host, check)
@@ -161,6 +163,7 @@ def request_for(
         tenant=ask.tenant,
         cache_scope=ask.cache_scope,
         images=prompt.images,
+        drill=ask.drill,
         is_remote=ask.relayed is not None and ask.relayed.is_remote,
     )
 
