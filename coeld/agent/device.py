@@ -37,6 +37,7 @@ class LocalDevice:
             kv_cache_mb=config.engine.kv_cache_mb,
         )
         self.disk_space = Refresher(self.sensors.read_disk)
+        self.resident_memory = Refresher(self.sensors.resident.measure)
         self.disk_speed = Refresher(self._measure_disk, wait_s=MEASURE_WAIT_S)
         self.dropped_messages = 0
         """Counts the messages that found the node's inbox full."""

@@ -288,6 +288,8 @@ async def _sample(parts: Parts) -> None:
             model = parts.models.shown.model  # an empty store has nothing to measure
             measured_for = model if await device.disk_speed.refresh() else measured_for
         await device.disk_space.refresh()
+        if device.sensors.resident.is_outdated():
+            await device.resident_memory.refresh()
         parts.deliver(device.resources(parts.engine))
         parts.deliver(ClockRead(time.time()))
         notify("WATCHDOG=1")

@@ -23,6 +23,7 @@ from coeld.host.cpu.contention import ContentionSensor
 from coeld.host.disk import blocked_for_service
 from coeld.host.gpu import GpuSensor
 from coeld.host.memory import RESERVE_BYTES, anonymous_bytes, default_budget_bytes, read_memory
+from coeld.host.resident import ResidentMemory
 from coeld.host.small_files import ROOT
 from coeld.sizing.context import CACHE_SHARE
 from coeld.sizing.facts import GpuOffer, Pace, Resources
@@ -149,6 +150,7 @@ class Sensors:
         self._sparing = False
         self._contention = ContentionSensor(root)
         self._history = HeatHistory()
+        self.resident = ResidentMemory(os.getpid(), root)
         self._shown: tuple[MemoryStatus, HeatStatus, BatteryStatus | None] | None = None
         self._disk_free_bytes, self._is_store_blocked = 0, False
         self.read_disk()
@@ -194,6 +196,7 @@ class Sensors:
             pace=self._pace(speeds, engine_pid),
             readings=Readings(
                 memory_pressure_percent=memory.pressure_percent if memory.pressure_known else None,
+                resident_mb=round(self.resident.bytes / 1e6) or None,
             ),
         )
         self._shown = (

@@ -18,6 +18,8 @@ class Readings(Struct, frozen=True, omit_defaults=True):
 
     memory_pressure_percent: Reading = None
     """For this part of the last minute, everything that could run waited for memory."""
+    resident_mb: Reading = None
+    """The daemon's processes have this much in memory, with shared pages counted once."""
 
 
 NO_READINGS: Final = Readings()

@@ -35,6 +35,9 @@ SPEED_BAND: Final = 1 / 1.3, 1.3
 LOAD_POINTS: Final = 20
 HEAT_POINTS: Final = 7
 PRESSURE_POINTS: Final = 5
+RESIDENT_PERCENT: Final = 3
+RESIDENT_MB: Final = 8
+"""Resident memory must change by more than both of these."""
 PRESSED_PERCENT: Final = 10
 CALM_PERCENT: Final = 1
 SQUEEZE_S: Final = 30.0
@@ -130,11 +133,13 @@ def with_resources(me: DeviceRecord, fresh: Resources, budget_bytes: int) -> Dev
 
 def _readings(old: Readings, new: Readings) -> Readings:
     """Return the readings to advertise. One that is not listed here is advertised at any change."""
+    resident_noise_mb = max(RESIDENT_MB, (old.resident_mb or 0) * RESIDENT_PERCENT // 100)
     return updated(
         new,
         memory_pressure_percent=_steadied(
             old.memory_pressure_percent, new.memory_pressure_percent, PRESSURE_POINTS
         ),
+        resident_mb=_steadied(old.resident_mb, new.resident_mb, resident_noise_mb),
     )
 
 

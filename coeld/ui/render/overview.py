@@ -131,7 +131,7 @@ def _devices(status: DaemonStatus, now: float) -> Iterator[str]:
     names = {one.node: shortened(one.name) for one in devices}
     states = {one.node: one.state for one in devices if one.is_running}
     running = [members[node] for node in states]
-    rows = [("device", "state", "share", "memory used", "link, round trip")]
+    rows = [("device", "state", "share", "weights", "link, round trip")]
     rows += [(names[one.node], states[one.node], *_figures(one, status)) for one in running]
     widths = [max(map(width, column)) for column in zip(*rows, strict=True)]
     widths[0] = max(widths[0], *map(width, names.values()))

@@ -17,6 +17,7 @@ class _Figure(NamedTuple):
 
 
 def _figures(readings: Readings) -> Iterator[_Figure]:
+    yield _Figure("resident memory", readings.resident_mb, "MB")
     yield _Figure("memory pressure", readings.memory_pressure_percent, "%")
 
 
