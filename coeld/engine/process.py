@@ -24,6 +24,7 @@ from coeld.engine.model.threads import use_threads
 from coeld.engine.model.worker_client import end_idle_workers, worker_bytes
 from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.transport.paths import Paths
+from coeld.engine.parallel.transport.sent import SENT
 from coeld.engine.parallel.transport.server import PeerServer
 from coeld.engine.parallel.transport.tls import TlsTrust
 from coeld.engine.serving.agent_link import AgentLink
@@ -226,6 +227,7 @@ class Engine:
             kv_copy_bytes=sum(each.kv.copies.bytes for each in models),
             kv_spilled_bytes=sum(each.kv.copies.spilled_bytes for each in models),
             copying=any(each.copier.busy for each in models),
+            sent_bytes=SENT.totals(),
             preemptions=sum(each.scheduler.preemptions for each in models),
             requests=sum(len(each.scheduler.active) for each in models),
             waiting=sum(len(each.scheduler.waiting) for each in models),

@@ -79,6 +79,9 @@ class RequestStats:
     decode_usage: Usage = field(default_factory=Usage)
     rows: Counter[RowCount] = field(default_factory=Counter)
     """Sums the row counts of all devices, with those of replayed and rejected tokens."""
+    activation_bytes: float = 0
+    kv_copy_bytes: int = 0
+    """These two are the traffic between all devices."""
     exact_sums: ExactSums = field(default_factory=ExactSums)
     """All requests of a scheduler share this."""
 
@@ -107,6 +110,13 @@ class RequestStats:
         if usage.row_counts is not None:
             for kind, count in zip(RowCount, usage.row_counts[segment].tolist(), strict=True):
                 self.rows[kind] += count
+
+    def count_traffic(self, usage: Usage, sequence: int, share: float) -> None:
+        """Add a batch of which its `sequence` had a `share` of the tokens."""
+        self.activation_bytes += share * usage.activation_bytes
+        for number, size_bytes in usage.copy_bytes:
+            if number == sequence:
+                self.kv_copy_bytes += size_bytes
 
     def account(
         self, usage: Usage, share: float, started_s: float, now_s: float, decoding: bool

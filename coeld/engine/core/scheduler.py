@@ -294,6 +294,7 @@ class Scheduler:
             share = len(segment.keys) / tokens
             request.stats.exact_sums = self._exact_sums
             request.stats.count_rows(flight.usage, index)
+            request.stats.count_traffic(flight.usage, segment.sequence, share)
             decoding = request.generated > request.inherited
             request.stats.account(flight.usage, share, flight.started_s, now_s, decoding)
             request.stats.count_tokens(segment, len(request.prompt))

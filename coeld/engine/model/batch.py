@@ -5,7 +5,7 @@ share pages only if their tags agree too: see `Request.keys`.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Annotated, Final, NamedTuple, Protocol
 
@@ -297,6 +297,7 @@ class Usage:
     """For this long only peers computed, or experts had no owner."""
     sent_bytes: float = 0
     received_bytes: float = 0
+    """These two are the activations that this device has sent and received."""
     values: float = 0
     """Those bytes encoded this many numbers."""
     cuts: int = 0
@@ -309,6 +310,11 @@ class Usage:
     """The last stage leaves a batch's outputs before the LM head here, for a draft head."""
     row_counts: RowCounts | None = None
     """Sums a batch's counts over all stages and ranks."""
+    activation_bytes: int = 0
+    """All devices together have sent this much to compute a batch."""
+    copy_bytes: list[tuple[int, int]] = field(default_factory=list)
+    """For each page that a batch has filled in a stage, holds the number of its sequence and the
+    size of its copies."""
 
     def add_row_counts(self, counts: RowCounts) -> None:
         self.row_counts = counts if self.row_counts is None else self.row_counts + counts

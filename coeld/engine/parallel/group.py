@@ -78,6 +78,8 @@ class GroupStage:
         self._others: list[Peer] = []
         self._busy_us = [0] * len(self._nodes)
         """Each rank had computed for this long after the last pass."""
+        self._request_bytes = 0
+        """The messages that started passes since the last `_account` had this size."""
         own = offer(local, stage, requantized)
         with self._blaming(), contextlib.ExitStack() as opened:
             self._others = [*map(opened.enter_context, local.peers.connect(self._nodes[1:]))]
@@ -244,11 +246,18 @@ class GroupStage:
         usage.cuts += len(self._layers)
         usage.add_row_counts(self._rank.row_counts)
         usage.gpu_passes += any(report.used_gpu for report in self._mesh.reports)
-        for group in (channel.group for channel in self._mesh.channels):
+        self._rank.account_copies(usage)
+        usage.activation_bytes += self._request_bytes
+        self._request_bytes = 0
+        for channel in self._mesh.channels:
+            group = channel.group
+            # A rank sends each of the others about as many sums as it sends the leader.
+            unseen_bytes = (len(self._nodes) - 2) * (group.received_bytes - channel.result_bytes)
+            usage.activation_bytes += group.sent_bytes + group.received_bytes + unseen_bytes
             usage.sent_bytes += group.sent_bytes
             usage.received_bytes += group.received_bytes
             usage.values += group.values
-            group.sent_bytes = group.received_bytes = group.values = 0
+            group.sent_bytes = group.received_bytes = group.values = channel.result_bytes = 0
         tokens = sum(len(segment.keys) for segment in batch.segments)
         if batch.error:
             usage.kl_sum += kl_of_all_reduces(batch.error, 2 * len(self._layers) * tokens)
@@ -277,7 +286,7 @@ class GroupStage:
     @contextlib.contextmanager
     def _together(self, request: frames.Forward | frames.Draft) -> Iterator[None]:
         """Start a pass on the other ranks, which this one then joins."""
-        self._local.peers.broadcast(self._others, request)
+        self._request_bytes += self._local.peers.broadcast(self._others, request)
         try:
             yield
         except Overflowed:

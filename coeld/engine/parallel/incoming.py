@@ -219,7 +219,12 @@ class IncomingCalls:
         output = frames.pack_rows(out, coded)
         counts = b"" if usage.row_counts is None else usage.row_counts.tobytes()
         return PeerReply(
-            output=output, computed_us=computed_us, gpu=usage.gpu_passes > 0, row_counts=counts
+            output=output,
+            computed_us=computed_us,
+            gpu=usage.gpu_passes > 0,
+            row_counts=counts,
+            activation_bytes=usage.activation_bytes,
+            copy_bytes=tuple(usage.copy_bytes),
         )
 
     @PROGRESS.step()

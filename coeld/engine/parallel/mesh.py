@@ -44,6 +44,7 @@ from coeld.engine.parallel.transport.channel import GroupChannel, Meetings
 from coeld.engine.parallel.transport.client import Peers
 from coeld.engine.parallel.transport.frames import GroupPlan
 from coeld.engine.parallel.transport.link_timer import DECODE_ROWS, LinkTimer, Waits
+from coeld.engine.parallel.transport.sent import SENT
 from coeld.engine.parallel.waits import PassTime, Wait
 from coeld.host.cgroups import cpu_cores
 from coeld.sizing.lot_sets import LotSet, from_bytes, lot_runs, to_bytes
@@ -64,6 +65,8 @@ class Mesh:
         blocks = shares(plan.blocks, shape.experts)
         owned = [blocks.get(each.node, 0) for each in plan.ranks]
         resident = [from_bytes(each.held) for each in plan.ranks]
+        self.owned = blocks
+        """Maps each rank to the lots of its blocks."""
         self.held = [*map(or_, owned, resident)]
         """Lists the lots that each rank may be given: its blocks, and replicas of other ranks'
         lots."""
@@ -81,6 +84,7 @@ class Mesh:
         """A second one is added for the first pass with two micro-batches."""
         self._tabled: weakref.ref[Held] | None = None
         self._quota = cpu_cores()
+        self._counted = self._counts()
         self.divide(tuple(each.work for each in plan.ranks))
 
     def of_draft_head(self, layer: DraftLayer) -> "Mesh":
@@ -205,8 +209,13 @@ class Mesh:
                 logits = np.empty((len(own), vocab), np.float32)
                 results.logits = logits.ctypes.data
         exchange = function("coeld_gather_results", "", "pp")
-        exchange(self.channels[0].address, ctypes.addressof(results))
-        self.channels[0].raise_fault()
+        channel = self.channels[0]
+        received_bytes = channel.group.received_bytes
+        exchange(channel.address, ctypes.addressof(results))
+        channel.result_bytes += channel.group.received_bytes - received_bytes
+        sent_bytes = sum(each.group.sent_bytes for each in self.channels)
+        SENT.add("activations", sent_bytes - self._counted[1])
+        channel.raise_fault()
         return logits
 
     def abort(self) -> None:

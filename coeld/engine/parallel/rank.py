@@ -37,7 +37,7 @@ from coeld.engine.model.experts import ExpertSet, Held
 from coeld.engine.model.graphs import Table
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.model.kv_cache.page import BlockTable
-from coeld.engine.model.kv_cache.page_format import Share
+from coeld.engine.model.kv_cache.page_format import ShardSet, Share
 from coeld.engine.model.limits import EngineLimits
 from coeld.engine.model.native import structs
 from coeld.engine.model.native.structs import KernelSegment
@@ -48,6 +48,7 @@ from coeld.engine.model.runner import Runner
 from coeld.engine.model.work_log import WORK_LOG
 from coeld.engine.model.work_speed import PassMeter
 from coeld.engine.parallel.kv_copies.fetcher import Fetcher, PageFetch
+from coeld.engine.parallel.kv_copies.placement import CopySizes
 from coeld.engine.parallel.kv_copies.restore import Restorer
 from coeld.engine.parallel.mesh import Mesh
 from coeld.engine.parallel.micro_batches import interleaved
@@ -111,6 +112,9 @@ class Rank:
         self._fetches: dict[int, PageFetch] = {}
         self._unsealed: Sequence[Segment] = ()
         """These segments of the last pass wait for `seal`."""
+        self._newly_sealed: list[tuple[BlockTable, ShardSet]] = []
+        """Lists the shards of each page that the last `seal` has added."""
+        self._copy_sizes = CopySizes(local.me, mesh.owned if mesh else {local.me: self._lots})
         shape = local.runner.shape
         self._last = layers.stop == shape.layers
         if (layers.start if self._last else layers.stop) > last_border(shape):
@@ -198,10 +202,20 @@ class Rank:
     def seal(self) -> None:
         """Let the pages that the last pass has filled be copied. In a group, the checksums must
         have agreed. A rank knows that when its leader goes on without a flush."""
-        segments, self._unsealed = self._unsealed, ()
+        segments, self._unsealed, self._newly_sealed = self._unsealed, (), []
         for each in segments:
-            final = each.position + len(each.keys) - each.draft
-            self._local.kv.seal(self.tables[each.sequence], final)
+            table, final = self.tables[each.sequence], each.position + len(each.keys) - each.draft
+            if pages := table.pages[len(table.sealed) : final // PAGE_TOKENS]:
+                unsealed = [(page, table.share.all_shards & ~page.sealed) for page in pages]
+                self._local.kv.seal(table, final)
+                self._newly_sealed += ((table, page.sealed & some) for page, some in unsealed)
+
+    def account_copies(self, usage: Usage) -> None:
+        """Add the copies that the whole stage sends of the pages that were just sealed."""
+        while self._newly_sealed and (routes := self._local.peers.board.table):
+            table, shards = self._newly_sealed.pop()
+            size = self._copy_sizes.of_page(table.share.format, routes, table.fallback, shards)
+            usage.copy_bytes.append((table.number, size))
 
     def forward(self, batch: Batch, hidden: Rows | None, usage: Usage) -> Rows:
         started_s = time.monotonic()
@@ -213,6 +227,7 @@ class Rank:
         usage.trunk_s += time.monotonic() - started_s
         usage.gpu_passes += self.used_gpu
         usage.add_row_counts(self.row_counts)
+        self.account_copies(usage)
         return out
 
     def forward_in_group(

@@ -37,6 +37,8 @@ class RemoteStage:
     def __init__(self, local: Local, stage: StageBlocks, requantized: tuple[int, ...]) -> None:
         self._runner, self._peers, self._layers = local.runner, local.peers, stage[0].layers
         self._draft_head, self._replied_s = local.draft_head, 0.0
+        self._draft_bytes = 0
+        """Drafts have moved this much since the last batch, and count for the next."""
         with contextlib.ExitStack() as opened:
             self._peer = opened.enter_context(local.peers.connect([leader(stage, local.me)])[0])
             self._receiver = opened.enter_context(ThreadPoolExecutor(1, "stage", PROGRESS.helper()))
@@ -66,7 +68,9 @@ class RemoteStage:
         coded = encode_for(self._peers.links.get(self._peer.node), hidden, errors)
         sent = frames.pack_rows(hidden, coded)
         output_bytes = 8 * len(hidden) * self._runner.shape.residual_width
-        self._send(frames.Forward(batch._replace(logits=False), sent), output_bytes)
+        request_bytes = self._send(frames.Forward(batch._replace(logits=False), sent), output_bytes)
+        usage.activation_bytes += request_bytes + self._draft_bytes
+        self._draft_bytes = 0
         outputs = partial(self._outputs, batch, sent, usage, started_s)
         return outputs if inline else self._receiver.submit(outputs).result
 
@@ -76,7 +80,8 @@ class RemoteStage:
     def draft(self, step: DraftStep, inputs: Rows) -> DraftOutput:
         layer, width = self._draft_head.layer, inputs.shape[1]
         assert layer is not None
-        self._send(frames.Draft(DraftStep(step.position), frames.pack_rows(inputs)), 8 * width)
+        request = frames.Draft(DraftStep(step.position), frames.pack_rows(inputs))
+        self._draft_bytes += self._send(request, 8 * width) + 4 * width
         try:
             hidden = frames.unpack_rows(self._reply().output, 1, width)
         except NotFinite as exc:
@@ -144,6 +149,8 @@ class RemoteStage:
         usage.wire_s += took_s - computed_s
         usage.sent_bytes += len(sent.data)
         usage.received_bytes += len(reply.output.data)
+        usage.activation_bytes += len(reply.output.data) + reply.activation_bytes
+        usage.copy_bytes += reply.copy_bytes
         usage.values += (sent.rows + reply.output.rows) * self._runner.shape.residual_width
         # Any larger error is that of pruned tokens, whose loss their schedule includes.
         usage.kl_sum += sent.rows * kl_of_hop(
@@ -154,10 +161,11 @@ class RemoteStage:
         self._send(request)
         return self._receiver.submit(self._reply).result()
 
-    def _send(self, request: frames.Request, output_bytes: int = 0) -> None:
-        """The receiver sends what the socket does not take at once."""
-        self._peer.ask(request, output_bytes)
+    def _send(self, request: frames.Request, output_bytes: int = 0) -> int:
+        """Return the frame's size. The receiver sends what the socket does not take at once."""
+        size_bytes = self._peer.ask(request, output_bytes)
         self._peer.flush()
+        return size_bytes
 
     def _reply(self) -> frames.PeerReply:
         return self._peers.replies([self._peer])[0]

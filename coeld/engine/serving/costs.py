@@ -32,10 +32,12 @@ def pruning_of(request: Request) -> dict[str, Any]:
 def wire_of(request: Request, shape: Shape) -> dict[str, float]:
     """Sum up the size of the transfers, the precision that they lost, and the rows saved.
 
-    Bytes are activations to and from the coordinator: as sent, unpacked, and estimated for an exact
-    request. Token rows are those that groups have all-reduced, two for a token and layer. Pairs are
-    the prompt's expert rows: all in an exact request, and those not computed. Fused rows were
-    borrowed, and patches are those of images among them."""
+    `total_bytes` is the traffic between all devices, and the sum of the next two. The other bytes
+    are only the activations to and from the coordinator: as sent, unpacked, and estimated for an
+    exact request. Token rows are those that groups have all-reduced, two for a token and layer.
+    Pairs are the prompt's expert rows: all in an exact request, and those not computed. Fused rows
+    were borrowed, and patches are those of images among them."""
+    activation_bytes = round(request.stats.activation_bytes)
     patches = request.images.fused_patches if request.images else 0
     limits = request.pruning.experts if request.pruning else b""
     skipped = request.stats.pruned_tokens * limits.count(0) * (shape.top_k // shape.slices)
@@ -46,6 +48,9 @@ def wire_of(request: Request, shape: Shape) -> dict[str, float]:
         "kl_estimate": round(
             sum(u.kl_sum for u in both) / max(1, request.stats.computed_tokens), 6
         ),
+        "total_bytes": activation_bytes + request.stats.kv_copy_bytes,
+        "activation_bytes": activation_bytes,
+        "kv_copy_bytes": request.stats.kv_copy_bytes,
         "rows_bytes": round(sum(u.sent_bytes + u.received_bytes for u in both)),
         "float32_bytes": round(sum(4 * u.values for u in both)),
         "exact_bytes": request.stats.exact_bytes(shape),

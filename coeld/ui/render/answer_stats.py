@@ -17,7 +17,7 @@ def stats_lines(usage: dict[str, Any], detailed: bool) -> Iterator[str]:
             "computing": _computing(ours),
             "back end": _backend(ours),
             "rows": _rows(ours["wire"]),
-            "traffic": _traffic(ours),
+            "traffic": _traffic(ours["wire"]),
         }
         for topic, text in topics.items():
             yield from wrapped(text, f"{topic + ':':11}") if text else ()
@@ -83,15 +83,21 @@ def _rows(wire: dict[str, Any]) -> str:
     return f"{text}; {unsent:,} ({unsent / exact:.0%}) were pruned and not sent" if unsent else text
 
 
-def _traffic(ours: dict[str, Any]) -> str:
-    """Only the coordinator's own transfers are counted."""
-    wire = ours["wire"]
-    if not (size := wire.get("rows_bytes")):
+def _traffic(wire: dict[str, Any]) -> str:
+    if not (total := wire.get("total_bytes")):
         return ""
-    text = f"{size_text(size)} to and from {ours.get('coordinator') or 'the coordinator'}"
+    parts = []
+    if size := wire["activation_bytes"]:
+        parts.append(f"{size_text(size)} of activations{_rounding(wire)}")
+    if size := wire["kv_copy_bytes"]:
+        parts.append(f"{size_text(size)} of KV copies")
+    return f"{size_text(total)}: {', '.join(parts)}"
+
+
+def _rounding(wire: dict[str, Any]) -> str:
+    """The saving is that of the coordinator's own transfers."""
     if not wire["kl_estimate"]:
-        return f"{text}, lossless"
+        return " (lossless)"
     sent_share = wire["token_rows"] / rows if (rows := wire.get("exact_token_rows")) else 1
-    if (unrounded := wire.get("exact_bytes", size) * sent_share) > size:
-        return f"{text}; rounding saved about {1 - size / unrounded:.0%}"
-    return text
+    size, unrounded = wire["rows_bytes"], wire["exact_bytes"] * sent_share
+    return f" (rounding saved about {1 - size / unrounded:.0%})" if unrounded > size else ""

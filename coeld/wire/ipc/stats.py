@@ -20,6 +20,17 @@ class RequestCounts(Struct):
     """These were generated."""
 
 
+class SentBytes(Struct, frozen=True):
+    """Counts what the engine has sent to other devices since it started."""
+
+    activations: int = 0
+    """This includes all other messages that computing needs, such as images and pings."""
+    kv_copies: int = 0
+    """This includes the pages that other devices have fetched."""
+    relayed: int = 0
+    """It has passed this on between two devices without a direct link."""
+
+
 class PeerCalls(Struct, frozen=True):
     calls: int
     failures: int
@@ -99,6 +110,7 @@ class EngineStats(Struct, kw_only=True, tag_field="ev", tag="stats"):
     """Further copies of this size have found no memory, and lie on the disk."""
     copying: bool = False
     """Some of this device's pages have yet to be copied to others."""
+    sent_bytes: SentBytes = SentBytes()
 
     # The model in the slot that GetStats names, if one is open
     kv_limit_bytes: int = 0

@@ -6,6 +6,7 @@ Every device reports on all, so it suffices to scrape one; `device` says whom a 
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from msgspec.structs import asdict
 from prometheus_client import Metric, generate_latest
 from prometheus_client.registry import Collector
 
@@ -74,6 +75,8 @@ def _local_and_swarm(status: DaemonStatus) -> Iterator[tuple[str, str, Samples]]
         yield "kv_cache_bytes", "Memory of the KV cache.", stats.kv_bytes + stats.guest_kv_bytes
         yield "kv_cache_limit_bytes", "Memory the KV cache may use.", stats.kv_limit_bytes
         yield "preemptions_total", "Requests paused for lack of memory.", stats.preemptions
+        sent = [({"kind": kind}, size) for kind, size in asdict(stats.sent_bytes).items()]
+        yield "engine_sent_bytes_total", "Activations and KV copies sent to peers.", sent
     yield "agent_resident_bytes", "Memory of the agent.", status.agent.rss_bytes
     yield "memory_available_bytes", "Memory free on this device.", memory.available_bytes
     pressure = memory.pressure_percent / 100 if memory.pressure_known else None
@@ -103,6 +106,10 @@ def _s(microseconds: int | None) -> float | None:
     return microseconds / 1e6 if microseconds else None
 
 
+def _bytes(megabytes: int | None) -> int | None:
+    return None if megabytes is None else megabytes * 1_000_000
+
+
 def _devices(status: DaemonStatus) -> Iterator[tuple[str, str, Samples]]:
     node = status.node
     members = [(_named(member, node), member) for member in node.members]
@@ -118,6 +125,8 @@ def _devices(status: DaemonStatus) -> Iterator[tuple[str, str, Samples]]:
     yield "device_budget_bytes", "Memory budget of the device.", budgets
     held = [(name, held_bytes(member, node.model)) for name, member in here]
     yield "device_weights_bytes", "Size of the weights in the device's memory.", held
+    resident = [(name, _bytes(member.readings.resident_mb)) for name, member in here]
+    yield "device_resident_bytes", "Resident memory of the device's coeld processes.", resident
     yield "device_experts", "Experts that the device serves.", [(n, m.serving) for n, m in here]
 
 

@@ -28,6 +28,7 @@ from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.engine.model.kv_cache.page import BlockTable, Prefix
 from coeld.engine.model.kv_cache.page_format import PageFormat, ShardSet
 from coeld.engine.parallel.kv_copies.copy_session import CopyService, RemoteCopies
+from coeld.engine.parallel.kv_copies.placement import assignments
 from coeld.engine.parallel.rank import Local
 from coeld.engine.parallel.transport.peer import Peer
 from coeld.errors import Interrupted, PeerError, PeerSlow
@@ -65,22 +66,6 @@ class Coverage(NamedTuple):
     tokens: int
     protected_tokens: int
     """This many would not be computed again, whichever single device were lost."""
-
-
-def assignments(fmt: PageFormat, table: RouteTable, me: NodeId) -> dict[NodeId, ShardSet]:
-    """Return the shards that each device should have. Those that another device computes just as
-    this one does are left out: every rank of a group has the rows of an n-gram table."""
-    if table.layout is None:
-        return {}
-    blocks = [*table.layout.primary, *table.upcoming]
-    blocks += (block for standby in table.layout.standby for block in standby)
-    lots = shares(blocks, table.layout.experts)
-    found = {node: fmt.carried_by(lots[node]) for node in lots if node in table.addresses}
-    owned = shares(table.layout.primary, table.layout.experts)
-    mine = fmt.carried_by(owned.pop(me, 0))
-    for node in found.keys() & owned.keys():
-        found[node] &= ~(mine & fmt.carried_by(owned[node]))
-    return found
 
 
 def _computed(fmt: PageFormat, table: RouteTable, me: NodeId) -> ShardSet:

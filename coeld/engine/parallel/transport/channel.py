@@ -110,6 +110,8 @@ class GroupChannel:
         self.members = self.group.members[:count]
         for member, info, buffer in zip(self.members, plan.ranks, self._buffers, strict=True):
             member.wire, member.work, member.buffer = -1, info.work, buffer.ctypes.data
+        self.result_bytes = 0
+        """This part of the group's `received_bytes` was sent to the leader alone."""
         self._links: list[Connection] = []
         self._interruption = ""
         """Explains why an all-reduce was ended through no fault of a rank."""

@@ -194,11 +194,13 @@ class Peers:
             peer.pump()
         self._wait(peers, lambda peer: peer.sending)
 
-    def broadcast(self, peers: Sequence[Peer], request: frames.Request) -> None:
-        """Send all the same request, which is not answered. Raises PeerError."""
+    def broadcast(self, peers: Sequence[Peer], request: frames.Request) -> int:
+        """Send all the same request, which is not answered, and return the bytes of all frames.
+        Raises PeerError."""
         pieces = frames.pack_message(request)
         if unsent := [peer for peer in peers if not peer.send_now(pieces)]:
             self._wait(unsent, lambda peer: peer.sending)
+        return len(peers) * sum(map(len, pieces))
 
     def replies(self, peers: Sequence[Peer], within_s: float = math.inf) -> list[PeerReply]:
         """Wait for the next reply of each peer. Raises PeerError; Interrupted only if no peer has

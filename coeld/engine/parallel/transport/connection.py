@@ -15,6 +15,7 @@ from typing import Any, Final, Self
 from coeld.compression.rows import LinkSpeed
 from coeld.engine.parallel.transport import frames
 from coeld.engine.parallel.transport.frames import HEADER, MAGIC, NUMERICS, VERSION, Header, Pieces
+from coeld.engine.parallel.transport.sent import SENT, Cargo
 from coeld.engine.parallel.transport.sockets import (
     Congestion,
     Trust,
@@ -69,6 +70,8 @@ class Connection:
         self.sock, self._congestion = sock, Congestion(sock)
         self.message_bytes_max = 0
         """Larger frames are refused before there is room for them."""
+        self.cargo: Cargo = "activations"
+        """What is queued from now on is counted as this."""
         self._out: Pieces = []
         self._in = bytearray(RECEIVE_BYTES)
         self._have = 0
@@ -113,10 +116,14 @@ class Connection:
         begun = self._in[: min(self._have, len(MAGIC) + 1)]
         return begun[-1] if len(begun) > len(MAGIC) and begun.startswith(MAGIC) else VERSION
 
-    def queue(self, pieces: Pieces) -> None:
-        """Queue the pieces of a frame, which must not change before all are sent."""
-        self._congestion.suit(sum(map(len, pieces)))
+    def queue(self, pieces: Pieces) -> int:
+        """Queue the pieces of a frame, which must not change before all are sent. Return its
+        size in bytes."""
+        size = sum(map(len, pieces))
+        SENT.add(self.cargo, size)
+        self._congestion.suit(size)
         self._out += pieces
+        return size
 
     def flush(self) -> None:
         """Send what can be without waiting. Raises PeerError."""
@@ -231,6 +238,7 @@ class Connection:
 
 def relay(one: Connection, other: Connection) -> None:
     """Pass bytes both ways until either end closes. Raises PeerError."""
+    one.cargo = other.cargo = "relayed"
     while True:
         poller = select.poll()
         for source, sink in (one, other), (other, one):

@@ -314,6 +314,10 @@ class PeerReply(PeerMessage):
     spilling: bool = False
     """It has not stored a copy, but is making room by writing others to its disk."""
     has_draft_head: bool = False
+    activation_bytes: Natural = 0
+    """The ranks of this stage have sent each other this much."""
+    copy_bytes: tuple[tuple[Natural, Natural], ...] = ()
+    """See Usage.copy_bytes."""
 
 
 StageRequest = Lead | GroupPlan | AddChannel | Open | FetchPages | Forward | OpenDraftHead | Draft

@@ -11,6 +11,7 @@ from typing import Any, Final
 from coeld.engine.parallel.transport import frames
 from coeld.engine.parallel.transport.connection import Connection, Introduction
 from coeld.engine.parallel.transport.frames import FrameKind, PeerReply
+from coeld.engine.parallel.transport.sent import cargo_of
 from coeld.engine.parallel.transport.sockets import (
     DIAL_S,
     DIALS_MAX,
@@ -59,18 +60,19 @@ class Peer(Connection):
     def is_reusable(self) -> bool:
         return not (self._unanswered or self.replies or self._hung_up or self.via)
 
-    def post(self, request: frames.Request) -> None:
-        """Queue a request that is not answered."""
+    def post(self, request: frames.Request) -> int:
+        """Queue a request that is not answered, and return its size in bytes."""
         with self._lock:
-            self.queue(frames.pack_message(request))
+            self.cargo = cargo_of(request)
+            return self.queue(frames.pack_message(request))
 
-    def ask(self, request: frames.Request, output_bytes: int = 0) -> None:
-        """Queue a request whose reply has at most so many bytes of activations."""
+    def ask(self, request: frames.Request, output_bytes: int = 0) -> int:
+        """Like `post`, for a request whose reply has at most `output_bytes` of activations."""
         with self._lock:
             earlier = self.message_bytes_max if self._unanswered else 0
             self.message_bytes_max = max(earlier, frames.REPLY_BYTES_MAX + output_bytes)
             self._unanswered += 1
-            self.post(request)
+            return self.post(request)
 
     def flush(self) -> None:
         with self._lock:

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple, Protocol
 from coeld.engine.parallel.transport import frames, handover
 from coeld.engine.parallel.transport.connection import Connection, Introduction
 from coeld.engine.parallel.transport.frames import FrameKind
+from coeld.engine.parallel.transport.sent import cargo_of
 from coeld.engine.parallel.transport.sockets import Trust, peer_of
 from coeld.errors import FrameError, PeerError, PeerRefused, PeerSlow, StartError
 from coeld.host.socket_owner import caller_uid
@@ -216,7 +217,11 @@ class PeerServer:
             if header.kind is not FrameKind.MESSAGE:
                 raise FrameError(f"unexpected {header.kind.name}")
             try:
-                if (reply := handler.handle(frames.unpack_request(payload))) is not None:
+                request = frames.unpack_request(payload)
+                connection.cargo = cargo_of(request)
+                reply = handler.handle(request)
+                del request  # an idle connection must not hold a batch
+                if reply is not None:
                     connection.send(frames.pack_message(reply), FRAME_TIMEOUT_S)
             except PeerRefused as exc:
                 connection.send(frames.pack_refusal(exc), FRAME_TIMEOUT_S)
