@@ -90,7 +90,7 @@ class Pass(Structure):
         ("step", c_float),
         ("coarse", c_float),
         ("tight", c_int32),
-        *int64_fields("neuron_rows own_shards shards_seen context_ns"),
+        *int64_fields("neuron_rows own_shards shards_seen context_ns reusing_rows"),
     )
 
 

@@ -335,7 +335,10 @@ static int64_t take_resident(Experts *job, const RowList *listed, const Part *pa
             outputs = 0;
         }
         take(job, listed, parts, e);
-        stream->pass->neuron_rows += e < job->shape->count ? asking[e] * job->shape->width : 0;
+        if (e < job->shape->count) {
+            stream->pass->neuron_rows += asking[e] * job->shape->width;
+            stream->pass->reusing_rows += (asking[e] - 1) * job->shape->width;
+        }
         outputs += parts[e].session ? asking[e] * stream->hidden : 0;
     }
     return offloaded;

@@ -122,6 +122,7 @@ typedef struct {
     int64_t neuron_rows;        /* of the routed experts that were computed here */
     int64_t own_shards, shards_seen; /* of all mixers: those that were computed here, and all */
     int64_t context_ns;         /* of attention to the KV cache */
+    int64_t reusing_rows;       /* the part of neuron_rows beyond the first row of each neuron */
 } Pass;
 
 /* What takes the place of a row's residual in a model with several residual streams (streams.h). */
