@@ -152,9 +152,8 @@ class ModelClient:
         yield event
 
     def _count_answers(self, change: int) -> None:
-        before, self._answers = self._answers, self._answers + change
-        if max(before, self._answers) > 1:  # a lone request does not wake the node
-            self.emit(AnswersRunning(self._answers))
+        self._answers += change
+        self.emit(AnswersRunning(self._answers))
 
     async def embed(
         self,

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from coeld.agent.engine_link.answer_tally import AnswerTally
 from coeld.agent.engine_link.model_client import ModelClient
 from coeld.engine.core.request_stats import RequestStats
+from coeld.swarm.events import AnswersRunning
 from coeld.wire.ipc.events import RequestOutput
 from coeld.wire.requests import Admitted, Done, GenerationRequest, PromptProgress
 from lab.simulation.fleets import granite
@@ -33,7 +34,8 @@ async def reported(*events):
     for _ in events:
         await anext(answer)
     await answer.aclose()
-    return [(each.prompt_tokens, each.answer_tokens, each.token_us) for each in found]
+    assert found[:2] == [AnswersRunning(1), AnswersRunning(0)]
+    return [(each.prompt_tokens, each.answer_tokens, each.token_us) for each in found[2:]]
 
 
 @pytest.mark.parametrize(
