@@ -18,6 +18,7 @@ from coeld.swarm.delivered_links import DeliveredLinks
 from coeld.swarm.deployment.target_speeds import SpeedPredictor
 from coeld.swarm.events import (
     Admission,
+    AnswersRunning,
     ApiMoved,
     AssignSlot,
     BrokersReached,
@@ -378,6 +379,8 @@ class Node:
             self._resided_for = None
         elif isinstance(event, SubmissionFailed):
             self._submissions.add_failed(event.trace_id, event.content_id, now)
+        elif isinstance(event, AnswersRunning):
+            self.slots[event.slot].count_answers(event.count, now)
         elif isinstance(event, SlotEvent):
             self.slots[event.slot].reconsider()
             self.slots[event.slot].take(event, now)

@@ -16,7 +16,6 @@ from coeld.swarm.deployment.chunks import ChunkChooser
 from coeld.swarm.deployment.slow_holders import changed_works, left_out
 from coeld.swarm.events import (
     Answered,
-    AnswersRunning,
     DraftHeadFound,
     Drained,
     Effect,
@@ -252,7 +251,7 @@ class Slot:
         switchover.update(swarm, auction.outcome, auction.known)
 
         in_use = switchover.layout if serving else None
-        state.volunteer.update(swarm, in_use, self._is_stored, now)
+        state.volunteer.update(swarm, in_use, self._is_stored, self._burst_meter.running, now)
         self._burst_meter.update(now)
 
         may_load = serving and not (self.cramped or self.dormant)
@@ -303,8 +302,9 @@ class Slot:
             prepared=prepared,
             failing=holdings.is_failing(now),
             generation=layout.generation if layout else old.generation,
-            burst_requests=self._burst_meter.advertised,
+            burst_requests=self._burst_meter.advertised(swarm, layout),
             is_burst_replica=state.volunteer.is_replica,
+            is_busy_replica=state.volunteer.is_busy,
         )
         if layout and not swarm.late | swarm.suspects:  # reading ahead must not end the period
             new = updated(new, graces=graces(swarm, layout, holdings))
@@ -312,8 +312,7 @@ class Slot:
             any(bid not in old.bids for bid in new.bids)
             or new.prepared not in ("", old.prepared)
             or new.failing != old.failing
-            or new.burst_requests > old.burst_requests
-            or new.is_burst_replica != old.is_burst_replica
+            or new.burst() != old.burst()
             or holdings.is_urgent(swarm.serving(swarm.me.origin))
         )
         self.advertise(new, urgent=others_wait)
@@ -374,12 +373,15 @@ class Slot:
             case Answered():
                 self.workload_meter.count(event, now)
                 self._advertise_decode(event)
-                if self.placement:
-                    self.placement.volunteer.used(now)
-            case AnswersRunning(count):
-                self._burst_meter.count(count, now)
             case StoreChecked(is_complete):
                 self._is_stored = is_complete
+
+    def count_answers(self, running: int, now: float) -> None:
+        """A request must not wait for a decision, so none is made unless this is a replica."""
+        self._burst_meter.count(running, now)
+        self._placement_due = min(self._placement_due, self._burst_meter.due)
+        if self.record.is_burst_replica:
+            self.reconsider()
 
     def close(self) -> None:
         """Note that nothing of the model is in memory any more, and withdraw its lots and bids."""

@@ -178,6 +178,12 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     is_burst_replica: bool = False
     """It has no part in the layout, and answers alone during a burst once it serves all lots."""
     delivery: Delivery | None = None
+    is_busy_replica: bool = False
+    """It is a burst replica, and has had requests for some seconds."""
+
+    def burst(self) -> tuple[int, bool, bool]:
+        """Return the values that the number of burst replicas depends on."""
+        return self.burst_requests, self.is_burst_replica, self.is_busy_replica
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""
@@ -205,8 +211,7 @@ class ModelRecord(Struct, frozen=True, array_like=True):
             self.pruning.schedules,
             self.graces,
             self.late,
-            self.burst_requests,
-            self.is_burst_replica,
+            self.burst(),
         )
 
 

@@ -297,12 +297,10 @@ class Crowd(World):
 
     def _release(self, question: Question) -> None:
         self.assigned[question.coordinator.id].remove(question)
-        self._report_load(question.coordinator, has_fallen=True)
+        self._report_load(question.coordinator)
 
-    def _report_load(self, device: Device, has_fallen: bool = False) -> None:
-        count = len(self.assigned[device.id])
-        if count + has_fallen > 1:
-            self.feed(device, AnswersRunning(count))
+    def _report_load(self, device: Device) -> None:
+        self.feed(device, AnswersRunning(len(self.assigned[device.id])))
 
     # ---- the devices -----------------------------------------------------------------------
 
