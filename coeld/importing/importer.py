@@ -37,6 +37,8 @@ from coeld.wire.demand import replaced_by_update
 
 FRAMING_BYTES: Final = 8 << 10
 """The ONNX graph adds about this much to the weights of a blob."""
+WRITERS: Final = 4
+"""Each blob is flushed to the disk, which can serve the flushes of several threads at once."""
 
 UNHASHED_PARTS: Final = ("sampling", "suppress_tokens", "vision", "draft_head")
 NO_WORDS: Final = Vocabulary(b"", None, (), False, None)
@@ -53,9 +55,11 @@ def import_checkpoint(
     repair: bool = False,
     vision: VisionImport | None = None,
     draft_head: DraftHeadImport | None = None,
+    words: Vocabulary | None = None,
 ) -> Manifest:
     """Install a checkpoint under `name`; with `update`, as the next version of the model of that
-    name, if there is one. With `repair`, only write the blobs, and raise NothingToInstall.
+    name, if there is one. With `repair`, only write the blobs, and raise NothingToInstall. `words`
+    is the checkpoint's vocabulary, if the caller has read it already.
 
     Raises ModelError (name taken or impossible, store busy), BadModelFile, UnsupportedModel,
     DiskFull. Whatever stops it, no manifest is left, and the next call goes on.
@@ -64,7 +68,7 @@ def import_checkpoint(
         before = require_new(store, name, update or repair)
         precision = precision or Precision()
         plan, builder = plan_import(checkpoint, precision)
-        words = checkpoint.vocabulary(plan.shape.vocab) or NO_WORDS
+        words = words or checkpoint.vocabulary(plan.shape.vocab) or NO_WORDS
         progress(0, checkpoint.bytes, "checking the source")
         journal = Journal(store, _journal_key(plan, builder, precision))
         if not plan.tied and "embedding" not in journal.parts:
@@ -185,9 +189,8 @@ def _write_parts(
             continue
         layer = layers.get(part)
         blobs = [builder.vocabulary_blob(part)] if layer is None else builder.layer_blobs(layer)
-        journal.record(
-            part, map_overlapped(lambda b: store.put(*b.pieces, tensors=b.tensors), blobs)
-        )
+        refs = map_overlapped(lambda b: store.put(*b.pieces, tensors=b.tensors), blobs, WRITERS)
+        journal.record(part, refs)
         del blobs  # the head's blob is large
         if calibration is not None:
             journal.save_state(calibration.layers, calibration.saved())

@@ -240,6 +240,7 @@ def _import_chat_model(
         repair=options.repairs,
         vision=vision,
         draft_head=head,
+        words=words,
     )
 
 

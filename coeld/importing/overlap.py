@@ -1,5 +1,6 @@
 """Overlaps two stages of an import, such as computing one blob and writing the one before it."""
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TypeVar
@@ -8,14 +9,14 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-def map_overlapped(consume: Callable[[T], R], items: Iterable[T]) -> list[R]:
-    """Consumes each item in another thread while this one produces the next, so that two exist at a
-    time. An error of either stops both, and the thread has ended when this returns or raises."""
+def map_overlapped(consume: Callable[[T], R], items: Iterable[T], threads: int = 1) -> list[R]:
+    """Consumes each item in another thread while this one produces the next, so that `threads` + 1
+    exist at a time. An error stops all threads, which have ended when this returns or raises."""
     results: list[R] = []
-    pending: Future[R] | None = None
-    with ThreadPoolExecutor(1, "import.write") as pool:
+    pending = deque[Future[R]]()
+    with ThreadPoolExecutor(threads, "import.write") as pool:
         for item in items:
-            if pending:
-                results.append(pending.result())
-            pending = pool.submit(consume, item)
-    return [*results, pending.result()] if pending else []
+            if len(pending) == threads:
+                results.append(pending.popleft().result())
+            pending.append(pool.submit(consume, item))
+    return [*results, *(each.result() for each in pending)]

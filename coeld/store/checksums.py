@@ -8,11 +8,11 @@ except for one corruption in 4 billion. If it differs or cannot be stored, the s
 
 import hashlib
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import IO, BinaryIO, Final
 
 from zlib_ng import zlib_ng
 
@@ -45,6 +45,16 @@ def keep_crc32(path: Path) -> None:
     """Stores the crc32 with a file whose sha256 is verified and which is still writable."""
     with FileIO(path) as file, suppress(OSError):
         os.setxattr(path, ATTRIBUTE, b"%d" % _crc32(file))
+
+
+def write_with_crc32(file: IO[bytes], pieces: Iterable[bytes | memoryview]) -> None:
+    """Fills a new file, and stores the crc32 with it."""
+    found = 0
+    for piece in pieces:
+        found = crc32(piece, found)
+        file.write(piece)
+    with suppress(OSError):
+        os.setxattr(file.fileno(), ATTRIBUTE, b"%d" % found)
 
 
 class ChecksumWriter:

@@ -48,6 +48,8 @@ class Value:
 
 def varint(value: int) -> bytes:
     """Encodes seven bits a byte, the lowest first. Negative numbers take 64 bits."""
+    if 0 <= value <= 0x7F:
+        return value.to_bytes()
     value, out = value & 0xFFFF_FFFF_FFFF_FFFF, bytearray()
     while value > 0x7F:
         out.append(value & 0x7F | 0x80)

@@ -38,7 +38,7 @@ from coeld.errors import (
 )
 from coeld.ids import ModelHash
 from coeld.store import folders
-from coeld.store.checksums import ignore_read, is_sound, keep_crc32, pieces_sha256
+from coeld.store.checksums import ignore_read, is_sound, pieces_sha256, write_with_crc32
 from coeld.store.integrity import manifest_files
 from coeld.store.manifest import Manifest, parse_manifest
 from coeld.store.shape import BlobRef, TensorRef
@@ -491,7 +491,5 @@ class Store:
 
     def _write(self, path: Path, pieces: Iterable[bytes | memoryview]) -> None:
         with disk_errors(self.partial), state_files.replacing(path, self.partial) as file:
-            file.writelines(pieces)
-            file.flush()
-            keep_crc32(Path(file.name))
+            write_with_crc32(file, pieces)
             state_files.set_mode(file.fileno(), 0o444)

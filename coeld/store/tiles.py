@@ -51,9 +51,11 @@ def pack(fmt: TileFormat, fields: Fields, rows: int) -> Bytes:
             data[..., fmt.fields[name]] = _to_streams(indices, fmt.grid.index_bits)
             continue
         value = value.view(DTYPES[name])
-        by_tile = _to_planes(fmt, value) if name == "codes" else value
-        by_tile = by_tile.reshape(tiles, TILE_ROWS, blocks, -1)
-        _field(fmt, data, name)[...] = by_tile.transpose(0, 2, 3, 1)
+        if name == "codes":
+            _put_planes(fmt, value, _field(fmt, data, name))
+        else:
+            by_tile = value.reshape(tiles, TILE_ROWS, blocks, -1)
+            _field(fmt, data, name)[...] = by_tile.transpose(0, 2, 3, 1)
     return data
 
 
@@ -178,12 +180,23 @@ def _from_streams(
     return np.asarray(moved & (1 << bits) - 1)
 
 
-def _to_planes(fmt: TileFormat, codes: NDArray[np.uint32]) -> NDArray[np.uint32]:
-    quads = codes.reshape(-1, QUADS)
-    lines = np.zeros((fmt.bits, len(quads)), np.uint32)
-    for quad, first, line, bit, mask in _bit_fields(fmt):
-        lines[line] |= (quads[:, quad] >> first & mask) << bit
-    return lines.T
+def _put_planes(fmt: TileFormat, codes: NDArray[np.uint32], field: NDArray[np.uint32]) -> None:
+    """Fills a `_field` with codes that are given row after row. Neighbouring words are merged in
+    pairs until their bytes are full, since numpy is fast only on contiguous arrays."""
+    tiles, blocks, *_ = field.shape
+    runs = field.reshape(tiles, blocks, -1, fmt.bits, TILE_ROWS)
+    for first, width in fmt.planes:
+        words, used = codes, width
+        if len(fmt.planes) > 1:
+            words = codes >> first
+            words &= 0x01010101 * ((1 << width) - 1)
+        while used < 8:
+            pairs = words.view("<u8")
+            merged = pairs >> 32 - used
+            merged |= pairs
+            words, used = merged.astype("<u4"), 2 * used
+        lines = words.reshape(tiles, TILE_ROWS, blocks, -1, width)
+        runs[..., first : first + width, :] = lines.transpose(0, 2, 3, 4, 1)
 
 
 def _from_planes(fmt: TileFormat, planes: NDArray[np.uint32]) -> NDArray[np.uint32]:

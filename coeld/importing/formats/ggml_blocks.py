@@ -5,6 +5,7 @@ Each parser takes blocks (count, bytes) and returns the fields of the format of 
 """
 
 from collections.abc import Callable
+from math import gcd
 from typing import Any, Final
 
 import numpy as np
@@ -35,9 +36,21 @@ def _bits(packed: Bytes, width: int, stride: int) -> Bytes:
     on."""
     source = np.ascontiguousarray(packed).reshape(-1)
     out = np.empty((len(source) // stride, 8 // width), f"V{stride}")
+    words = source.view(f"<u{gcd(len(source), 8)}")  # numpy shifts bytes slowly
+    mask = int.from_bytes(bytes([(1 << width) - 1]) * words.itemsize)
     for field in range(8 // width):
-        out[:, field] = (source >> field * width & (1 << width) - 1).view(out.dtype)
+        shifted = words >> field * width
+        shifted &= mask
+        out[:, field] = shifted.view(out.dtype)
     return out.view(np.uint8).reshape(len(packed), -1)
+
+
+def _with_high(low: Bytes, high: Bytes, shift: int) -> Bytes:
+    """Puts further bits above those of `low`. Changes both arrays."""
+    words = high.view("<u8")
+    words <<= shift
+    low |= high
+    return low
 
 
 def _q4_0(b: Bytes) -> Fields:
@@ -46,7 +59,7 @@ def _q4_0(b: Bytes) -> Fields:
 
 def _q5_0(b: Bytes) -> Fields:
     high = np.unpackbits(b[:, -20:-16], axis=1, bitorder="little")
-    return {"d": _half(b, 0), "codes": _bits(b[:, -16:], 4, 16) | high << 4}
+    return {"d": _half(b, 0), "codes": _with_high(_bits(b[:, -16:], 4, 16), high, 4)}
 
 
 def _q2_k(b: Bytes) -> Fields:
@@ -55,30 +68,32 @@ def _q2_k(b: Bytes) -> Fields:
 
 
 def _q3_k(b: Bytes) -> Fields:
-    codes = _bits(b[:, 32:96], 2, 32) | _bits(b[:, :32], 1, 32) << 2
+    codes = _with_high(_bits(b[:, 32:96], 2, 32), _bits(b[:, :32], 1, 32), 2)
     scales = _bits(b[:, 96:104], 4, 8) | _bits(b[:, 104:108], 2, 4) << 4
     return {"d": _half(b, 108), "scales": scales - 32, "codes": codes}
 
 
 def _q4_k(b: Bytes) -> Fields:
-    scales, minimums, rest = (b[:, at : at + 4].copy() for at in (4, 8, 12))
+    words = b[:, 4:16].view("<u4").T.copy()
+    first, rest = words[:2], np.stack([words[2], words[2] >> 4])
+    six_bits = np.stack([first & 0x3F3F3F3F, rest & 0x0F0F0F0F | first >> 2 & 0x30303030], axis=-1)
+    scales, minimums = six_bits.view(np.uint8)
     return {
         "d": _half(b, 0),
         "m": -_half(b, 2),
-        "scales": np.hstack([scales & 63, rest & 15 | scales >> 6 << 4]),
-        "minimums": np.hstack([minimums & 63, rest >> 4 | minimums >> 6 << 4]),
+        "scales": scales,
+        "minimums": minimums,
         "codes": _bits(b[:, -128:], 4, 32),
     }
 
 
 def _q5_k(b: Bytes) -> Fields:
     fields = _q4_k(b)
-    fields["codes"] |= _bits(b[:, 16:48], 1, 32) << 4
-    return fields
+    return fields | {"codes": _with_high(fields["codes"], _bits(b[:, 16:48], 1, 32), 4)}
 
 
 def _q6_k(b: Bytes) -> Fields:
-    codes = _bits(b[:, :128], 4, 64) | _bits(b[:, 128:192], 2, 32) << 4
+    codes = _with_high(_bits(b[:, :128], 4, 64), _bits(b[:, 128:192], 2, 32), 4)
     return {"d": _half(b, 208), "scales": b[:, 192:208], "codes": codes}
 
 

@@ -194,13 +194,21 @@ class _Header:
         return struct.unpack(code, self._take(struct.calcsize(code)))
 
     def _text(self, limit: int | None = None) -> str:
-        (length,) = self._unpack("<Q")
-        if limit is not None and length > limit:
-            self.bad(f"it has a name of {length} bytes")
+        return self._texts(1, limit)[0]
+
+    def _texts(self, count: int, limit: int | None = None) -> list[str]:
+        """A vocabulary has up to 800,000 texts, so each is read with the next one's length."""
+        texts, data = [], self._take(8 * min(count, 1))
         try:
-            return self._take(length).decode()
+            for left in reversed(range(count)):
+                length = int.from_bytes(data[-8:], "little")
+                if limit is not None and length > limit:
+                    self.bad(f"it has a name of {length} bytes")
+                data = self._take(length + 8 if left else length)
+                texts.append(data[:length].decode())
         except UnicodeDecodeError:
             self.bad("a text in it is not UTF-8")
+        return texts
 
     def _key(self) -> None:
         name = self._text(NAME_BYTES_MAX)
@@ -217,7 +225,7 @@ class _Header:
 
     def _values(self, kind: int, count: int) -> list[Any]:
         if kind == STRING:
-            return [self._text() for _ in range(count)]
+            return self._texts(count)
         if kind not in SCALARS:
             self.bad(f"it has a value of the unknown type {kind}")
         return list(self._unpack(f"<{count}{SCALARS[kind]}"))
