@@ -7,18 +7,21 @@ import socket
 import sys
 from pathlib import Path
 
-from msgspec.structs import replace
+from coeld.host.start_up import loading_modules
 
-from coeld.engine.model.work_log import WORK_LOG
-from coeld.engine.process import Engine
-from coeld.engine.serving.agent_link import AgentLink
-from coeld.engine.serving.bench.threads import choose_threads
-from coeld.engine.serving.vision.images import Images
-from coeld.errors import StartError, WorkerError
-from coeld.host.heap import keep_freed_buffers, use_one_heap
-from coeld.host.logs import configure_logging
-from coeld.wire.ipc.events import StartFailed
-from coeld.wire.ipc.options import EngineOptions
+with loading_modules():
+    from msgspec.structs import replace
+
+    from coeld.engine.model.work_log import WORK_LOG
+    from coeld.engine.process import Engine
+    from coeld.engine.serving.agent_link import AgentLink
+    from coeld.engine.serving.bench.threads import choose_threads
+    from coeld.engine.serving.vision.images import Images
+    from coeld.errors import StartError, WorkerError
+    from coeld.host.heap import keep_freed_buffers, use_one_heap
+    from coeld.host.logs import configure_logging
+    from coeld.wire.ipc.events import StartFailed
+    from coeld.wire.ipc.options import EngineOptions
 
 
 def main() -> int:

@@ -15,12 +15,14 @@ import io
 import os
 import re
 import sys
+from contextlib import nullcontext
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from coeld import __version__
 from coeld.errors import CoeldError
+from coeld.host.start_up import loading_modules
 from coeld.settings import environment
 from coeld.settings.config import environment_warnings
 
@@ -153,7 +155,8 @@ def main(words: list[str] | None = None) -> int:
     _prepare_streams()
     environment.strip_quotes(os.environ)
     try:
-        arguments = _parse(sys.argv[1:] if words is None else words)
+        with loading_modules() if words is None else nullcontext():
+            arguments = _parse(sys.argv[1:] if words is None else words)
         for warning in environment_warnings(os.environ):
             print(f"coeld: {warning}", file=sys.stderr)
         status: int = arguments.run(arguments) or 0
