@@ -9,6 +9,7 @@ in the tensor types of a GGUF file.
 
 from collections import Counter
 from dataclasses import replace
+from functools import cached_property
 from itertools import repeat
 from math import ceil, prod
 from pathlib import Path
@@ -121,7 +122,7 @@ class _Storage(NamedTuple):
         return int(sum(n * k * self.sizes[layer, name] for name, n, k in matrices))
 
 
-class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
+class ShapeFile(Struct, frozen=True, dict=True, forbid_unknown_fields=True):
     """Holds a model's dimensions. A dense model has one expert, all of it used."""
 
     name: Line
@@ -221,7 +222,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
         size = file_bytes and file_bytes - others
         return matrix_types(quant, self.matrices, self.experts > 1, size)
 
-    @property
+    @cached_property
     def matrices(self) -> list[FileMatrix]:
         """List the matrices that a file quantizes. A tied embedding is the head."""
         h, shape = self.hidden, self.stored
@@ -333,7 +334,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
         cached = activation_bytes(ngrams.width, storage.activation_block) + 4 * demand.streams
         return replace(demand, table=TableDemand(ngrams.layer, size, ngrams.heads, cached))
 
-    @property
+    @cached_property
     def stored(self) -> Shape:
         """Return its sizes as those of a stored model, with whole experts."""
         sizes = {name: getattr(self, name) for name in (*SIZES, "family", "context_max")}
@@ -341,7 +342,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
             norm_epsilon=1, rope=Rope(()), attention_scale=1, mixers=(*self._mixers,), **sizes
         )
 
-    @property
+    @cached_property
     def _trunks(self) -> list[Matrices]:
         """List each layer's matrices without the experts, as the store names them."""
         shape = self.stored
@@ -351,7 +352,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
     def _output_gates(self) -> Matrices:
         return self.streams.matrices(self.hidden, "output") if self.streams else ()
 
-    @property
+    @cached_property
     def _mixers(self) -> list[Mixer]:
         plain = Layers(self.layers, Attention(self.heads, self.kv_heads, self.head_dim, 0))
         kinds = self.mixers or [plain]
@@ -366,7 +367,7 @@ class ShapeFile(Struct, frozen=True, forbid_unknown_fields=True):
         gates = self.streams.rank if self.streams else 0, self.ngrams.width if self.ngrams else 0
         return self.hidden, *outputs, *blocks, *gates
 
-    @property
+    @cached_property
     def _block(self) -> int:
         sizes = self._widths
         return next((b for b in sorted(BLOCKS, reverse=True) if not any(s % b for s in sizes)), 32)

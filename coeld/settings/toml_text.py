@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from difflib import get_close_matches
+from functools import cache
 from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args, get_origin
@@ -106,9 +107,10 @@ def written_values(text: str, source: str) -> dict[str, Override]:
     }
 
 
-def key_fields(kind: Any) -> list[structs.FieldInfo]:
+@cache
+def key_fields(kind: Any) -> tuple[structs.FieldInfo, ...]:
     """Returns the fields of a table that a file can set."""
-    return [field for field in structs.fields(kind) if field.type != IsSet]
+    return tuple(field for field in structs.fields(kind) if field.type != IsSet)
 
 
 def nested_keys(kind: Any) -> dict[str, Any]:
@@ -180,7 +182,7 @@ def _problems(table: Any, kind: Any, prefix: str, nested: list[str]) -> Iterator
             rule = _describe(wanted, key) or f"valid ({error})"
             advice = " Remove the quotes." if _is_valid_unquoted(value, wanted) else ""
             yield key, f"{key} = {shown}: must be {rule}.{advice}"
-    for field in structs.fields(kind):
+    for field in key_fields(kind):
         if field.required and field.name not in table:
             yield prefix[:-1], f"the key {prefix}{field.name} is missing."
 

@@ -80,10 +80,13 @@ def cache_share(demand: ModelDemand, lots: LotSet) -> CacheShare:
     """Return the share of the device that computes these lots, and so the shards that they
     carry."""
     full = windowed = state = window = 0
+    table, layer_lots = demand.table, (1 << demand.experts) - 1
     for layer, cache in enumerate(demand.caches):
-        in_layer = lots >> layer * demand.experts
-        carriers = shard_carriers(layer, demand.experts, cache.shards, cache.carriers)
-        own = sum(any(in_layer >> lot & 1 for lot in each) for each in carriers)
+        in_layer = lots >> layer * demand.experts & layer_lots
+        own = cache.shards if in_layer else 0
+        if 0 < in_layer < layer_lots:
+            carriers = shard_carriers(layer, demand.experts, cache.shards, cache.carriers)
+            own = sum(any(in_layer >> lot & 1 for lot in each) for each in carriers)
         size = cache.token_bytes * own // cache.shards
         if cache.window:
             windowed += size
@@ -91,7 +94,6 @@ def cache_share(demand: ModelDemand, lots: LotSet) -> CacheShare:
             full += size
         state += STATES_PER_REQUEST * cache.state_bytes * own // cache.shards
         window = max(window, STATES_PER_REQUEST * (cache.window + WINDOW_EXTRA_TOKENS))
-    table, layer_lots = demand.table, (1 << demand.experts) - 1
     rows = table.token_bytes if table and lots >> table.layer * demand.experts & layer_lots else 0
     dims = {cache.head_dim for cache in demand.caches if cache.head_dim}
     index_dims = {cache.indexer.head_dim for cache in demand.caches if cache.indexer}

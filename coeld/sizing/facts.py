@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import chain
+from itertools import chain, groupby
 from typing import Annotated, Final, NamedTuple, Protocol
 
 from msgspec import Meta
@@ -310,8 +310,11 @@ class ModelDemand:
             return [[(size, self.all_lots)] for size in self.sizes]
         found = [defaultdict[int, LotSet](int) for _ in self.expert_sizes]
         for sizes, layers in zip(found, self.expert_sizes, strict=True):
-            for index, size in enumerate(chain(*layers)):
-                sizes[size + self.carried_bytes] |= 1 << index
+            start = 0
+            for size, equal in groupby(chain(*layers)):
+                count = len([*equal])
+                sizes[size + self.carried_bytes] |= (1 << count) - 1 << start
+                start += count
         return [[*sizes.items()] for sizes in found]
 
     @property

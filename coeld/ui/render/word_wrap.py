@@ -65,5 +65,7 @@ class WordWrapper:
 
 def width(text: str) -> int:
     """Count the columns that a terminal needs for the text."""
+    if text.isascii():
+        return len(text.expandtabs(TAB_COLUMNS))
     spacing = (each for each in text.expandtabs(TAB_COLUMNS) if not unicodedata.combining(each))
     return sum(2 if unicodedata.east_asian_width(each) in ("W", "F") else 1 for each in spacing)
