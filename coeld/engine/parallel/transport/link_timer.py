@@ -14,7 +14,9 @@ from coeld.wire.ipc.node import LinkTimed
 DECODE_ROWS: Final = 16
 """A pass with fewer rows waits mostly for round trips."""
 PROMPT_ROWS: Final = 64
-"""A pass with at least this many waits mostly for its bytes. Those in between are not counted."""
+PROMPT_BYTES: Final = 128 * 1024
+"""A pass waits mostly for its bytes if it has this many rows, or if its messages are this large, as
+with the small chunks of a pipeline. Other passes in between are not counted."""
 REPORT_S: Final = 2.0
 
 
@@ -37,9 +39,10 @@ class LinkTimer:
 
     def add(self, node: NodeId, rows: int, waits: Waits, is_all_reduce: bool) -> None:
         """Add the messages of one pass."""
-        if DECODE_ROWS <= rows < PROMPT_ROWS:
+        is_small = waits.carried_bytes < waits.messages * PROMPT_BYTES
+        if is_small and DECODE_ROWS <= rows < PROMPT_ROWS:
             return
-        kind, now_s = (node, is_all_reduce, rows >= PROMPT_ROWS), self._clock()
+        kind, now_s = (node, is_all_reduce, rows >= DECODE_ROWS), self._clock()
         with self._lock:
             reported_s, before = self._totals.get(kind, (-math.inf, Waits()))
             total, is_due = Waits(*map(add, before, waits)), now_s >= reported_s + REPORT_S

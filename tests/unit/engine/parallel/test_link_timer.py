@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from coeld.engine.parallel.transport.link_timer import (
     DECODE_ROWS,
+    PROMPT_BYTES,
     PROMPT_ROWS,
     REPORT_S,
     LinkTimer,
@@ -33,11 +34,13 @@ def test_each_kind_of_message_is_reported_as_a_mean_at_intervals() -> None:
     timer.add(A, 1, Waits(1, 900, 5), is_all_reduce=True)
     timer.add(A, DECODE_ROWS, Waits(1, 10**6, 5), is_all_reduce=True)
     timer.add(A, PROMPT_ROWS, Waits(1, -7, 800), is_all_reduce=True)
+    timer.add(A, DECODE_ROWS, Waits(1, 9000, PROMPT_BYTES), is_all_reduce=False)
     now_s = REPORT_S
     timer.add(A, 2, Waits(3, 300, 15), is_all_reduce=True)
     assert reports == [
         LinkTimed(A, True, False, 50, 5),
         LinkTimed(A, True, True, 0, 800),
+        LinkTimed(A, False, True, 9000, PROMPT_BYTES),
         LinkTimed(A, True, False, 300, 5),
     ]
 
