@@ -7,6 +7,11 @@ from coeld.sizing.lot_sets import layer_set
 
 LAYER_PERCENT: Final = 10
 """A layer's small operators take this part of `Device.cut_us`, which also runs on cold caches."""
+PEER_PERCENT: Final = 3
+"""In an all-reduce, sending to one peer takes this part of `Device.cut_us`."""
+PIPELINE_PERCENT: Final = 117
+"""A stage's prefill takes longer in a pipeline: its chunks are smaller, and their times vary with
+the context."""
 SUM_VALUE_COST: Final = 1200
 """In prefill, one value of an all-reduce costs as much as this many multiply-adds: packing,
 encrypting, adding and the next norm."""
@@ -58,6 +63,11 @@ def layer_work_ns(cut_us: int) -> int:
     return cut_us * 1000 * LAYER_PERCENT // 100
 
 
+def sending_ns(cut_us: int, ranks: int) -> int:
+    """Return how long a rank takes to send its messages of one all-reduce."""
+    return cut_us * 1000 * (ranks - 1) * PEER_PERCENT // 100
+
+
 class RowWork(NamedTuple):
     """Holds what one row costs a device in some layers, as the cost model counts it."""
 
@@ -67,6 +77,10 @@ class RowWork(NamedTuple):
     """The ranks divide this work by their shards."""
     neuron: float
     """One neuron of a routed expert costs this much."""
+
+    def total(self, rows: int, shards: float, neurons: int) -> float:
+        """Add up the work of a rank that has the share `shards` of the mixers."""
+        return rows * (self.fixed + shards * self.mixers) + neurons * self.neuron
 
 
 def row_bytes(demand: ModelDemand, layers: range) -> RowWork:

@@ -22,7 +22,13 @@ from typing import Final, NamedTuple
 from coeld.engine.model.native import structs
 from coeld.host.cpu.contention import ThreadTimes, runnable_between, thread_times
 from coeld.sizing.facts import ModelDemand
-from coeld.sizing.sections import layer_work_ns, row_bytes, row_multiply_adds
+from coeld.sizing.sections import (
+    PIPELINE_PERCENT,
+    layer_work_ns,
+    row_bytes,
+    row_multiply_adds,
+    sending_ns,
+)
 
 SAMPLE_NS: Final = 250_000_000
 SAMPLES: Final = 3
@@ -42,40 +48,59 @@ WORK_MIN: Final = 8_000_000
 PROMPT_ROWS_MIN: Final = 64
 EXPERT_ROWS_MIN: Final = 8
 """With fewer rows in a pass or for each expert, a prompt waits for memory, not for arithmetic."""
+FURTHER_ROWS_SHARE_MAX: Final = 0.15
+"""A pass of several answers or drafts shows the decode speed if the arithmetic of its further rows
+should take at most this share of the time for reading its weights."""
+
+
+class Calibrated(NamedTuple):
+    """Holds what the timing of passes needs from the calibration; see `Kernels`."""
+
+    cut_us: int = 0
+    multiply_adds_per_byte: float = 0.0
+    """This is the prefill speed over the decode speed."""
 
 
 class TimedPass(NamedTuple):
     work: float
-    """This counts the bytes of weights for one row, and multiply-adds for several."""
+    """This counts bytes of weights if the pass waits for memory, and otherwise multiply-adds."""
     took_ns: int
     shows_decode: bool = False
     shows_prefill: bool = False
-    """The work over the time is the device's speed in that phase. Other passes, such as a batch of
-    several answers, are only compared with their like."""
+    """The work over the time is the device's speed in that phase. Other passes, such as a large
+    batch of answers, are only compared with their like."""
 
 
 class PassMeter:
-    """Counts the work of one rank's passes, in the terms of the cost model."""
+    """Inverts the cost model for one rank's passes. What the model adds to the time for the weights
+    is taken off here, so that no prediction counts it twice."""
 
     def __init__(self, demand: ModelDemand, layers: range, ranks: int) -> None:
-        self._layers = len(layers)
-        self._one_row = row_bytes(demand, layers)
-        self._many_rows = row_multiply_adds(demand, layers, ranks)
+        self._layers, self._ranks = len(layers), ranks
+        self._bytes = row_bytes(demand, layers)
+        self._multiply_adds = row_multiply_adds(demand, layers, ranks)
         self._prompt_rows = max(PROMPT_ROWS_MIN, EXPERT_ROWS_MIN * demand.experts // demand.used)
+        self._prompt_percent = PIPELINE_PERCENT if len(layers) < demand.layers else 100
 
     def timed(
-        self, args: structs.Pass, rows: int, is_decode: bool, busy_ns: int, cut_us: int
+        self, args: structs.Pass, rows: int, is_decode: bool, busy_ns: int, calibrated: Calibrated
     ) -> TimedPass | None:
         """Return None for a short prompt. `busy_ns` is the pass's time outside all-reduces."""
         if not is_decode and rows < self._prompt_rows:
             return None
-        each = self._one_row if rows == 1 else self._many_rows
-        mixers = each.mixers * args.own_shards / max(1, args.shards_seen)
-        work = rows * (each.fixed + mixers) + args.neuron_rows * each.neuron
+        cut_us, shards = calibrated.cut_us, args.own_shards / max(1, args.shards_seen)
         weights_ns = max(1, busy_ns - args.context_ns)
-        took_ns = weights_ns - min(weights_ns // 2, self._layers * layer_work_ns(cut_us))
-        is_large = work >= rows * WORK_MIN
-        return TimedPass(work, took_ns, is_large and rows == 1, is_large and not is_decode)
+        fixed_ns = self._layers * (layer_work_ns(cut_us) + 2 * sending_ns(cut_us, self._ranks))
+        took_ns = weights_ns - min(weights_ns // 2, fixed_ns)
+        work = self._multiply_adds.total(rows, shards, args.neuron_rows)
+        if not is_decode:
+            took_ns = took_ns * 100 // self._prompt_percent
+            return TimedPass(work, took_ns, shows_prefill=work >= rows * WORK_MIN)
+        read_bytes = self._bytes.total(1, shards, args.neuron_rows - args.reusing_rows)
+        further = self._multiply_adds.total(rows - 1, shards, args.reusing_rows)
+        if further > FURTHER_ROWS_SHARE_MAX * calibrated.multiply_adds_per_byte * read_bytes:
+            return TimedPass(work, took_ns)
+        return TimedPass(read_bytes, took_ns, shows_decode=read_bytes >= WORK_MIN)
 
 
 @dataclass
@@ -102,8 +127,7 @@ class WorkSpeed:
         self._history = lru_cache(KINDS_MAX)(lambda _kind: WorkHistory())
         self.factor = 1.0
         """This is the present speed over the usual one, or 1 unless it is clearly lower."""
-        self.cut_us = 0
-        """The calibration sets this; see `Kernels`."""
+        self.calibrated = Calibrated()
         self._sampled_s = -math.inf
 
     @property

@@ -305,10 +305,11 @@ class Rank:
     def _time(self, args: structs.Pass, rows: int, is_decode: bool, busy_ns: int) -> None:
         """Add a pass to this device's measured speed."""
         runner = self._local.runner
-        if not (timed := self._meter.timed(args, rows, is_decode, busy_ns, runner.speed.cut_us)):
+        timed = self._meter.timed(args, rows, is_decode, busy_ns, runner.speed.calibrated)
+        if timed is None:
             return
         on_cpu = runner.gpu.calls == self._gpu_calls
-        size = is_decode, rows if is_decode else rows.bit_length()
+        size = is_decode, timed.shows_decode, rows if is_decode else rows.bit_length()
         kind = runner.manifest.hash, self._lots, self._requantized, size, self._mesh is None, on_cpu
         if speed := runner.speed.add(kind, timed.work, timed.took_ns):
             mb_per_s = round(speed) if on_cpu else 0

@@ -8,14 +8,13 @@ from typing import Final, NamedTuple
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import SUM_BITS, ModelDemand
+from coeld.sizing.sections import sending_ns
 from coeld.swarm.deployment.fleet import FAST_LINK_US, Fleet
 
 CALL_NS: Final = 70_000
 """One more graph call takes the engine this long (from Python, measured on x86-64)."""
 ALL_REDUCE_PERCENT: Final = 9
 """The work of an all-reduce takes this part of `Device.cut_us`, before any peer is counted."""
-PEER_PERCENT: Final = 3
-"""Each peer adds this part of `Device.cut_us` to the work of an all-reduce."""
 PACKET_BYTES: Final = 1448
 LOSS_PERMILLE: Final = 2
 """Links that are too slow for a group are assumed to lose this share of their packets."""
@@ -76,13 +75,13 @@ class NetworkCost:
         links = Counter(self.fleet.link(*pair) for pair in permutations(nodes, 2))
         peers = len(nodes) - 1
         sent_bytes = peers * sum_bytes(self.demand)
-        work_percent = ALL_REDUCE_PERCENT + peers * PEER_PERCENT
+        cut_us = max(self.devices[node].cut_us for node in nodes)
         slow_pairs = sum(count for link, count in links.items() if link.rtt_us > FAST_LINK_US)
         at_risk = slow_pairs * -(-sum_bytes(self.demand) // PACKET_BYTES)
         resending_ns = RESEND_NS * min(PERMILLE, at_risk * LOSS_PERMILLE) // PERMILLE
         return AllReduce(
             latency=max(link.rtt_us for link in links) * 1000 // 2 + resending_ns,
-            work=max(self.devices[node].cut_us for node in nodes) * 1000 * work_percent // 100,
+            work=cut_us * 1000 * ALL_REDUCE_PERCENT // 100 + sending_ns(cut_us, len(nodes)),
             wire=max(link.carry_ns(sent_bytes) for link in links),
         )
 

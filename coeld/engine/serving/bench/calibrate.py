@@ -33,7 +33,7 @@ from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.native import check_preference, library, use
 from coeld.engine.model.native.sessions import library_path
 from coeld.engine.model.verification import ROUNDING, KernelCheck, Reference
-from coeld.engine.model.work_speed import WorkSpeed
+from coeld.engine.model.work_speed import Calibrated, WorkSpeed
 from coeld.engine.model.worker_client import CallStopped, OnDemandWorker, WorkerProcess
 from coeld.engine.model.worker_messages import KernelSetup, PackedArray, RunReference, TimeKernels
 from coeld.errors import CoeldError, FrameError, ModelError
@@ -101,7 +101,8 @@ class KernelCalibration:
         lasting = {name: self._conditions[name] for name in HARDWARE}
         hardware = sha256(repr(lasting).encode()).hexdigest()[:16]
         self.kernels = replace(found, name=self._name, warning=self._warning, hardware=hardware)
-        self.work_speed.cut_us = found.cut_us
+        decode, prefill = found.speeds(routed=True)
+        self.work_speed.calibrated = Calibrated(found.cut_us, prefill / decode)
 
     def verify(self, experts: ExpertSet) -> None:
         """Check each format, once per processor. The loaders' threads call this. Raises ModelError

@@ -4,12 +4,19 @@ import pytest
 
 from coeld.engine.model import work_speed
 from coeld.engine.model.native import structs
-from coeld.engine.model.work_speed import SAMPLE_NS, SAMPLES, STALE_S, PassMeter, WorkSpeed
+from coeld.engine.model.work_speed import (
+    SAMPLE_NS,
+    SAMPLES,
+    STALE_S,
+    Calibrated,
+    PassMeter,
+    WorkSpeed,
+)
 from coeld.host.cpu.contention import RunnableTime
 from coeld.swarm.deployment.cost import CostModel
 from coeld.swarm.deployment.fleet import Fleet, FleetDevice
-from coeld.wire.layout import alone
-from lab.engines.span_devices import A, B, gathered
+from coeld.wire.layout import Block, alone
+from lab.engines.span_devices import A, B, C, gathered, routed
 from lab.simulation.fleets import granite, qwen
 
 
@@ -25,6 +32,11 @@ class Processor:
             if found := self.speed.add(kind, mb_per_s * SAMPLE_NS / 1000, SAMPLE_NS):
                 self.reported.append(round(found))
         return round(self.speed.factor, 2)
+
+
+def neurons_of(demand):
+    """Count the neurons of the experts that one token uses."""
+    return demand.layers * demand.used * demand.expert_weights // (3 * demand.hidden)
 
 
 def test_only_a_clear_slowdown_counts_and_it_ends_clearly():
@@ -70,22 +82,88 @@ def test_a_pass_that_takes_its_predicted_time_shows_the_offered_speed(demand, ro
     model = CostModel(Fleet(demand, {A: device}))
     (stage,) = alone(A, demand.layers, demand.experts)
     busy_ns, short_ns = (sum(model.stage(stage, rows, n)) for n in (context_tokens, 0))
-    neurons = demand.layers * demand.used * demand.expert_weights // (3 * demand.hidden)
+    neurons = neurons_of(demand)
     args = structs.Pass(
         neuron_rows=rows * neurons, own_shards=1, shards_seen=1, context_ns=busy_ns - short_ns
     )
-    timed = PassMeter(demand, range(demand.layers), 1).timed(args, rows, rows == 1, busy_ns, 600)
+    meter = PassMeter(demand, range(demand.layers), 1)
+    timed = meter.timed(args, rows, rows == 1, busy_ns, Calibrated(600))
     offered = device.mb_per_s if rows == 1 else device.row_mb_per_s
     assert 1000 * timed.work / timed.took_ns == pytest.approx(offered, rel=0.02)
     assert (timed.shows_decode, timed.shows_prefill) == (rows == 1, rows > 1)
 
 
-def test_a_batch_of_answers_and_a_short_prompt_show_no_speed():
-    meter = PassMeter(granite(), range(24), 1)
+def test_what_the_cost_model_adds_for_a_pipeline_is_not_learned_as_well():
+    demand, device = granite(), FleetDevice(10**12, 10_000, 80_000, cut_us=600)
+    model, half = CostModel(Fleet(demand, {A: device})), demand.layers // 2
+    route = [(Block(A, n, n + half, 0, half * demand.experts),) for n in (0, half)]
+    busy_ns = model.prompt_ns(route, A, 128) // 2
+    context_ns = sum(model.stage(route[0], 128, 64)) - sum(model.stage(route[0], 128, 0))
+    neuron_rows = 128 * neurons_of(demand) // 2
+    args = structs.Pass(neuron_rows=neuron_rows, own_shards=1, shards_seen=1, context_ns=context_ns)
+    timed = PassMeter(demand, range(half), 1).timed(args, 128, False, busy_ns, Calibrated(600))
+    assert 1000 * timed.work / timed.took_ns == pytest.approx(device.row_mb_per_s, rel=0.02)
+
+
+def test_what_the_cost_model_adds_for_sending_is_not_learned_as_well():
+    demand, nodes = qwen(), [A, B, C]
+    devices = dict.fromkeys(nodes, FleetDevice(10**12, 10_000, cut_us=600))
+    work_ns = [CostModel(Fleet(demand, devices)).all_reduce(nodes[:n]).work for n in (2, 3)]
+    args = structs.Pass(neuron_rows=neurons_of(demand), own_shards=1, shards_seen=1)
+    two, three = (
+        PassMeter(demand, range(demand.layers), n).timed(args, 1, True, 10**8, Calibrated(600))
+        for n in (2, 3)
+    )
+    assert two.took_ns - three.took_ns == 2 * demand.layers * (work_ns[1] - work_ns[0]) > 0
+
+
+@pytest.mark.parametrize("demand", [granite(), qwen()], ids=["granite", "qwen"])
+@pytest.mark.parametrize("multiply_adds_per_byte", [1, 4, 10])
+def test_a_batch_shows_the_decode_speed_unless_its_arithmetic_could_be_taken_for_slowness(
+    demand, multiply_adds_per_byte
+):
+    """At worst, the time for the arithmetic of further rows adds to that for reading."""
+    meter, neurons = PassMeter(demand, range(demand.layers), 1), neurons_of(demand)
+    shared_bytes = demand.trunk_bytes + demand.layers * demand.attention_bytes
+    shared_weights = demand.trunk_bytes + demand.layers * demand.attention_weights
+    shown = {}
+    for rows in range(1, 33):
+        distinct = (1 - (1 - demand.used / demand.experts) ** rows) * demand.experts
+        reusing = round(neurons * (rows - distinct / demand.used))
+        read_bytes = shared_bytes + demand.layers * distinct * demand.expert_bytes
+        further = (rows - 1) * shared_weights + reusing * 3 * demand.hidden
+        busy_ns = round((read_bytes + further / multiply_adds_per_byte) / 10)
+        args = structs.Pass(
+            neuron_rows=rows * neurons, reusing_rows=reusing, own_shards=1, shards_seen=1
+        )
+        timed = meter.timed(args, rows, True, busy_ns, Calibrated(0, multiply_adds_per_byte))
+        assert not timed.shows_prefill
+        if timed.shows_decode:
+            shown[rows] = 1000 * timed.work / timed.took_ns
+    assert all(8600 < speed < 10_100 for speed in shown.values()), shown
+    assert (1 in shown, 32 in shown) == (True, False)
+    assert 3 in shown or multiply_adds_per_byte < 10
+
+
+def test_a_short_prompt_shows_no_speed():
     args = structs.Pass(neuron_rows=10**6, own_shards=1, shards_seen=1)
-    batch = meter.timed(args, 4, True, 10**8, 0)
-    assert (batch.shows_decode, batch.shows_prefill) == (False, False)
-    assert meter.timed(args, 20, False, 10**8, 0) is None
+    assert PassMeter(granite(), range(24), 1).timed(args, 20, False, 10**8, Calibrated()) is None
+
+
+def test_a_batch_of_equal_answers_reads_the_weights_of_one(device, monkeypatch):
+    (one,), passes = routed([device(A)]), {}
+    monkeypatch.setattr(WorkSpeed, "add", lambda _, kind, work, _ns: passes.update({kind: work}))
+    one.model.runner.speed.calibrated = Calibrated(0, 100)
+    for count in 1, 3:
+        passes.clear()
+        requests = [one.submit(prompt=[5]) for _ in range(count)]
+        one.until(requests[-1], 3)
+        assert len(one.scheduler.active) == count
+        demand = one.model.demand
+        layer_bytes = demand.attention_bytes + demand.used * demand.expert_bytes
+        token_bytes = demand.trunk_bytes + demand.layers * layer_bytes
+        assert [*passes.values()][-1] == pytest.approx(token_bytes, rel=0.01)
+        one.finish()
 
 
 def test_the_ranks_of_a_group_together_count_each_weight_of_a_token_once(device, monkeypatch):
