@@ -138,6 +138,10 @@ class Unavailable(CoeldError):
     """The request cannot be answered now; a later retry may work."""
 
 
+class NoDaemon(Unavailable):
+    """No daemon listens on the socket, or it has ended the connection."""
+
+
 class NotCovered(Unavailable):
     """Some experts have no owner in the swarm."""
 

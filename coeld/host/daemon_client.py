@@ -16,6 +16,7 @@ from coeld.errors import (
     CoeldError,
     EngineGone,
     FrameError,
+    NoDaemon,
     NoModel,
     NotCovered,
     Overloaded,
@@ -62,7 +63,7 @@ def _request(
                 raise _error(response.read())
             yield response
     except (OSError, http.client.HTTPException) as exc:
-        raise Unavailable(_connection_error_text(path, exc)) from exc
+        raise _error_class(exc)(_connection_error_text(path, exc)) from exc
 
 
 def get_json(path: Path, url: str, answer_s: float = ANSWER_S) -> dict[str, Any]:
@@ -94,10 +95,8 @@ def daemon_status(path: Path) -> DaemonStatus | None:
     fails."""
     try:
         return get_status(path, STATUS_S)
-    except Unavailable as exc:
-        if isinstance(exc.__cause__, FileNotFoundError | ConnectionError):
-            return None
-        raise
+    except NoDaemon:
+        return None
 
 
 def room_elsewhere(path: Path, size: int) -> str:
@@ -127,8 +126,8 @@ def stream_json(path: Path, url: str, body: dict[str, Any]) -> Iterator[dict[str
                 elif line.startswith(b"data: [DONE]"):
                     return
         except (OSError, http.client.HTTPException) as exc:
-            raise Unavailable(f"the daemon stopped responding in mid-answer: {exc}.") from exc
-    raise Unavailable("the daemon ended the answer in the middle. Its log may say why.")
+            raise _error_class(exc)(f"the daemon stopped responding in mid-answer: {exc}.") from exc
+    raise NoDaemon("the daemon ended the answer in the middle. Its log may say why.")
 
 
 def follow_json(path: Path, url: str) -> Generator[dict[str, Any], None, None]:
@@ -153,6 +152,11 @@ def converted(value: dict[str, Any], kind: Any) -> Any:
             f"the daemon's answer cannot be read ({exc}). It may run another version of coeld than "
             "this command: restart it. --json shows what it sends."
         ) from exc
+
+
+def _error_class(exc: Exception) -> type[Unavailable]:
+    is_gone = isinstance(exc, FileNotFoundError | ConnectionError | http.client.IncompleteRead)
+    return NoDaemon if is_gone else Unavailable
 
 
 def _connection_error_text(path: Path, exc: Exception) -> str:

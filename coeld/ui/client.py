@@ -5,17 +5,30 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
 from coeld.diagnosis.checks import versions
-from coeld.errors import CoeldError
-from coeld.host.daemon_client import CONNECT_S, TRANSIENT_ERRORS, get_status, stream_json
+from coeld.errors import CoeldError, NoDaemon
+from coeld.host.daemon_client import (
+    CONNECT_S,
+    STATUS_S,
+    TRANSIENT_ERRORS,
+    get_json,
+    get_status,
+    stream_json,
+)
 from coeld.host.places import client_socket
 from coeld.settings.config import load
 
 POLL_S: Final = 0.3
+
+
+class DefaultWait(float):
+    """Tells the default of --wait from the same number on a command line."""
+
+
+WAIT_S: Final = DefaultWait(15)
 
 
 def add_socket_options(parser: argparse.ArgumentParser) -> None:
@@ -48,24 +61,63 @@ def wait_for_answers(path: Path, reason: str) -> None:
             time.sleep(POLL_S)
 
 
-def stream_with_retries(
-    path: Path, url: str, body: dict[str, Any], wait_s: float
-) -> Iterator[dict[str, Any]]:
-    """Returns an answer's chunks, with the progress of its prefill, and retries for up to `wait_s`
-    while the swarm is not ready.
+class Patience:
+    """Decides whether a command tries again, as its option --wait says."""
 
-    Each reason for waiting is printed once. Raises CoeldError, at once if waiting does not help.
-    """
-    deadline = time.monotonic() + wait_s
-    last_error = ""
+    def __init__(self, wait_s: float) -> None:
+        """By default, it waits only for a daemon that has answered, because one that was
+        never started would not come."""
+        self._wait_s = wait_s
+        self.expects_daemon = not isinstance(wait_s, DefaultWait)
+        self._until_s: float | None = None
+        self._shown: type[CoeldError] | None = None
+
+    def wait(self, error: CoeldError) -> None:
+        """Pauses before the next attempt, and prints each new reason. Raises `error` if waiting
+        does not help, or if the time since the first error is up."""
+        self.expects_daemon |= isinstance(error, TRANSIENT_ERRORS)
+        self._until_s = self._until_s or time.monotonic() + self._wait_s
+        may_pass = isinstance(error, (*TRANSIENT_ERRORS, NoDaemon)) and self.expects_daemon
+        if not may_pass or time.monotonic() + POLL_S > self._until_s:
+            raise error
+        if type(error) is not self._shown:
+            print(f"coeld: waiting up to {self._wait_s:.0f} s: {error}", file=sys.stderr)
+            self._shown = type(error)
+        time.sleep(POLL_S)
+
+
+def wait_for_daemon(arguments: argparse.Namespace) -> None:
+    """Returns when the daemon answers. Raises CoeldError."""
+    patience = Patience(arguments.wait)
     while True:
         try:
-            chunks = stream_json(path, url, body | {"return_progress": True})
-            return chain([next(chunks)], chunks)
-        except TRANSIENT_ERRORS as exc:
-            if time.monotonic() + POLL_S > deadline:
-                raise
-            if type(exc).__name__ != last_error:
-                print(f"coeld: waiting up to {wait_s:.0f} s: {exc}", file=sys.stderr)
-                last_error = type(exc).__name__
-            time.sleep(POLL_S)
+            get_json(socket_of(arguments), "/status", STATUS_S)
+            return
+        except CoeldError as exc:
+            patience.wait(exc)
+
+
+def stream_with_retries(
+    arguments: argparse.Namespace, url: str, body: dict[str, Any]
+) -> Iterator[dict[str, Any]]:
+    """Yields an answer's chunks, with the progress of its prefill. Until its text has begun, it
+    asks again if the swarm is not ready or the daemon restarts. Raises CoeldError."""
+    patience, body = Patience(arguments.wait), body | {"return_progress": True}
+    while True:
+        chunks = stream_json(socket_of(arguments), url, body)  # a restart may move the socket
+        try:
+            for chunk in chunks:
+                patience.expects_daemon = True
+                yield chunk
+                if any(map(_has_output, chunk["choices"])):
+                    break
+        except CoeldError as exc:
+            patience.wait(exc)
+        else:
+            yield from chunks
+            return
+
+
+def _has_output(choice: dict[str, Any]) -> bool:
+    delta = choice.get("delta", {})
+    return bool(choice.get("text") or delta.get("content") or delta.get("reasoning_content"))

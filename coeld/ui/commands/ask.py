@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final, TextIO
 
 from coeld.errors import BadRequest, CoeldError
-from coeld.ui.client import add_socket_options, socket_of, stream_with_retries
+from coeld.ui.client import WAIT_S, add_socket_options, socket_of, stream_with_retries
 from coeld.ui.daemon_lease import leased
 from coeld.ui.question import read_question
 from coeld.ui.render.answer_stats import stats_lines
@@ -84,9 +84,10 @@ def add_asking_options(parser: argparse.ArgumentParser, model: bool = True) -> N
     parser.add_argument(
         "--wait",
         type=float,
-        default=15.0,
+        default=WAIT_S,
         metavar="S",
-        help="seconds to wait for a swarm that is still organising itself (default: 15)",
+        help="seconds to wait for a swarm that is still organising itself, or for a daemon that "
+        f"is restarting (default: {WAIT_S:g}, if a daemon is running)",
     )
 
 
@@ -152,8 +153,7 @@ def ask(text: str, arguments: argparse.Namespace, images: Sequence[dict[str, Any
         system = [{"role": "system", "content": arguments.system}] if arguments.system else []
         content = [*images, {"type": "text", "text": text}] if images else text
         body["messages"] = [*system, {"role": "user", "content": content}]
-    socket = socket_of(arguments)
-    chunks = stream_with_retries(socket, url, body, arguments.wait)
+    chunks = stream_with_retries(arguments, url, body)
     show(chunks, [], arguments.max_tokens, arguments.stats, is_json=bool(arguments.format))
 
 

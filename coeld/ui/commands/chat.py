@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from coeld.errors import BadRequest, CoeldError
 from coeld.host.daemon_client import STATUS_S, get_json
-from coeld.ui.client import socket_of, stream_with_retries
+from coeld.ui.client import socket_of, stream_with_retries, wait_for_daemon
 from coeld.ui.commands.ask import add_asking_options, sampling, show
 from coeld.ui.daemon_lease import leased
 from coeld.ui.prompt import LineReader
@@ -47,7 +47,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     with leased(socket_of(arguments)):
-        get_json(socket_of(arguments), "/status", STATUS_S)  # fails before anything is typed
+        wait_for_daemon(arguments)  # fails before anything is typed
         chat(arguments)
 
 
@@ -94,7 +94,7 @@ def _handle(messages: Messages, text: str, arguments: argparse.Namespace, socket
     elif COMMAND.fullmatch(word):
         raise BadRequest(f"there is no {word}; /help lists the commands.")
     elif word:
-        _send_message(messages, text, arguments, socket)
+        _send_message(messages, text, arguments)
 
 
 def _set_temperature(text: str, arguments: argparse.Namespace) -> None:
@@ -132,9 +132,7 @@ def _read_message(prompt: LineReader) -> str | None:
     return None if text.strip() in LEAVING else text
 
 
-def _send_message(
-    messages: Messages, text: str, arguments: argparse.Namespace, socket: Path
-) -> None:
+def _send_message(messages: Messages, text: str, arguments: argparse.Namespace) -> None:
     """Sends a message, prints the answer, and records both. An unanswered message is dropped."""
     system = [{"role": "system", "content": arguments.system}] if arguments.system else []
     question = {"role": "user", "content": text}
@@ -142,9 +140,7 @@ def _send_message(
     body.setdefault("x_coeld", {})["truncate_ahead"] = True
     pieces: list[str] = []
     try:
-        chunks, seen = tee(
-            stream_with_retries(socket, "/v1/chat/completions", body, arguments.wait)
-        )
+        chunks, seen = tee(stream_with_retries(arguments, "/v1/chat/completions", body))
         show(chunks, pieces, arguments.max_tokens, is_json=bool(arguments.format))
         *_, last = seen
         _forget(messages, last["usage"]["x_coeld"]["dropped_messages"])
