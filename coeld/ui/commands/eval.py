@@ -5,12 +5,14 @@ import json
 import sys
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Final, get_args
 
-from coeld.errors import BadRequest
+from coeld.errors import BadRequest, ConfigError
+from coeld.host.places import places
+from coeld.settings.config import Config, load
 from coeld.settings.engine import Backend
 from coeld.settings.text_files import read_text, with_line_feeds
 from coeld.ui.arguments import add_measuring_options, integer_in_range, store_of, threads_of
@@ -35,6 +37,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="PERCENT",
         help="share of layers to requantize, as devices short of memory do (default: 0)",
     )
+    kl.add_argument(
+        "--kl-budget",
+        type=_kl_budget,
+        metavar="NATS",
+        help="prune the first half of each chunk within this budget, such as 0.03; not the "
+        "reference's (default: as configured)",
+    )
+    kl.add_argument("--config", type=Path, metavar="FILE", help="the daemon's agent.toml")
     choice = kl.add_mutually_exclusive_group()
     choice.add_argument(
         "--backend",
@@ -71,6 +81,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         kind.set_defaults(kv_bits=16)  # so that the weights alone are compared
 
 
+def _kl_budget(text: str) -> float:
+    with suppress(ValueError):
+        if 0 <= (budget := float(text)) <= 1:
+            return budget
+    raise argparse.ArgumentTypeError(f"{text!r} is not a number from 0 to 1")
+
+
 def run_perplexity(arguments: argparse.Namespace) -> None:
     from coeld.engine.serving.bench import measure  # numpy and ONNX Runtime: only when measuring
 
@@ -100,6 +117,7 @@ def run_perplexity(arguments: argparse.Namespace) -> None:
 
 def run_kl(arguments: argparse.Namespace) -> None:
     from coeld.engine.serving.bench import gpu, measure
+    from coeld.engine.serving.bench.pruned import PromptPruning
 
     text = _text(arguments)
     store = store_of(arguments)
@@ -113,15 +131,18 @@ def run_kl(arguments: argparse.Namespace) -> None:
         arguments.kv_bits,
         arguments.backend,
     )
-    tokens = model.text.encode(text)
+    tokens, config = model.text.encode(text), _config(arguments)
+    budget = config.engine.kl_budget if arguments.kl_budget is None else arguments.kl_budget
+    pruning = PromptPruning(model, budget, places(config).state_dir / "pruning", _search_progress())
     with closing(model.gpu):
         if arguments.gpu:
             gpu.force_gpu(model, None if arguments.gpu is True else arguments.gpu)
-        found = measure.compare(model, reference, tokens, *_windows(arguments))
+        found = measure.compare(model, reference, tokens, *_windows(arguments), pruning.of)
         if arguments.gpu:
             gpu.require_gpu(model)
     if arguments.json:
         named = {"model": names[0], "reference": names[1], "narrow_percent": arguments.narrow}
+        named |= {"kl_budget": budget, "unpruned_reason": pruning.unpruned_reason or None}
         print(json.dumps(named | asdict(found)))
     else:
         print(
@@ -129,6 +150,30 @@ def run_kl(arguments: argparse.Namespace) -> None:
             f"{100 * found.top1_agreement:.2f} %, perplexity {found.perplexity:.3f} against "
             f"{found.reference_perplexity:.3f}, over {found.tokens_scored} tokens"
         )
+        if pruning.unpruned_reason:
+            print(f"Nothing was pruned with a KL budget of {budget:g}: {pruning.unpruned_reason}.")
+        elif budget:
+            print(f"The first half of each chunk was pruned with a KL budget of {budget:g}.")
+
+
+def _config(arguments: argparse.Namespace) -> Config:
+    try:
+        return load(arguments.config)
+    except ConfigError:  # `store_of` has reported it
+        return Config()
+
+
+def _search_progress() -> Callable[[int], None]:
+    """Returns a callback that prints every tenth percent of a search for pruning schedules."""
+    shown = -1
+
+    def show(percent: int) -> None:
+        nonlocal shown
+        if percent // 10 != shown:
+            shown = percent // 10
+            print(f"measuring the model's pruning schedules: {percent} %", file=sys.stderr)
+
+    return show
 
 
 def _text(arguments: argparse.Namespace) -> str:

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from coeld.compression.rows import Rows
 from coeld.engine.core.request import Request, Scoring
 from coeld.engine.core.sampler import Sampler, Sampling
-from coeld.engine.model.batch import Batch, Opening, Segment, Usage
+from coeld.engine.model.batch import Batch, Opening, Pruning, Segment, Usage
 from coeld.engine.model.native import read_memory
 from coeld.engine.model.offload.offloader import UNLIMITED
 from coeld.engine.model.threads import use_threads
@@ -376,15 +376,18 @@ def compare(
     context: int,
     chunks: int,
     progress: Callable[[int, float], None],
+    prune: Callable[[Sequence[int]], Pruning | None] = lambda _prompt: None,
 ) -> Comparison:
-    """Run both over the same windows and tokens that `perplexity` scores.
+    """Run both over the same windows and tokens that `perplexity` scores. For `model`, the tokens
+    before those are a prompt, to which `prune` applies.
 
     Raises BadRequest when the text is shorter than the chunks asked for.
     """
     found: list[tuple[float, bool, float, float]] = []
     for chunk, window in enumerate(_windows(tokens, context, chunks)):
         first = context // 2
-        both = zip(*(_scored(each, window[:-1], first) for each in (model, reference)), strict=True)
+        rows = _scored(model, window[:-1], first, prune(window[: first + 1]))
+        both = zip(rows, _scored(reference, window[:-1], first), strict=True)
         for (row, logits), (_, wanted) in both:
             ours, exact, token = _log_softmax(logits), _log_softmax(wanted), window[row + 1]
             kl = float(np.sum(np.exp(exact) * (exact - ours)))
@@ -413,13 +416,13 @@ def _windows(tokens: Sequence[int], context: int, chunks: int) -> list[Sequence[
 
 
 def _scored(
-    model: OpenModel, tokens: Sequence[int], first: int
+    model: OpenModel, tokens: Sequence[int], first: int, pruning: Pruning | None = None
 ) -> Iterator[tuple[int, NDArray[np.float32]]]:
     """Yield (row, its logits (V,)) from row `first` on, a chunk in memory at a time."""
     chunks: list[Rows] = []
-    model.scheduler.submit(
-        Scoring("eval", [*tokens], 0, TokenCollector(), take=chunks.append, first=first)
-    )
+    request = Scoring("eval", [*tokens], 0, TokenCollector(), take=chunks.append, first=first)
+    request.pruning = pruning
+    model.scheduler.submit(request)
     while model.scheduler.active:
         model.scheduler.turn()
         while chunks:
