@@ -182,7 +182,11 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"Searching layouts for {len(machines)} devices ...", file=sys.stderr)
     name, context = arguments.model or _running(status), arguments.context_tokens
     found, shape, bits, quant, entry = _subject(name, arguments, machines)
-    if not _may_requantize(status, arguments.config):
+    config = _config(arguments.config)
+    ignored = _ignored_settings(status, config)
+    for setting, consequence in ignored.items():
+        print(f"warning: the plan ignores {setting}. {consequence}", file=sys.stderr)
+    if not _may_requantize(status, config):
         found = replace(found, requantized_lot_bytes=0)
     found = replace(found, kv_bits=chosen_kv_bits(arguments.kv_bits, found.kv_bits))
     spans = status is None or status.agent.spans
@@ -205,22 +209,45 @@ def run(arguments: argparse.Namespace) -> int:
         smaller = smaller_file(entry, machines, usage, arguments.kv_bits)
     if arguments.json:
         report = as_json(plan, shape, bits, quant) | {"devices_needed": needed, "smaller": smaller}
-        print(json.dumps(report, indent=1))
+        print(json.dumps(report | {"ignored_settings": [*ignored]}, indent=1))
     else:
         tables = arguments.verbose or not sys.stdout.isatty()
         show(plan, shape, bits, quant, needed, smaller, tables)
     return 0 if plan.fits else 3
 
 
-def _may_requantize(status: DaemonStatus | None, config: Path | None) -> bool:
+def _config(path: Path | None) -> Config:
     """Devices that do not run yet are assumed to get this device's settings."""
-    if status:
-        return not any(member.requantize_off for member in status.node.members)
     try:
-        return load(config).memory.narrow
+        return load(path)
     except ConfigError as error:
         print(f"warning: the plan assumes the default settings. {error}", file=sys.stderr)
-        return Config().memory.narrow
+        return Config()
+
+
+def _may_requantize(status: DaemonStatus | None, config: Config) -> bool:
+    if status:
+        return not any(member.requantize_off for member in status.node.members)
+    return config.memory.narrow
+
+
+def _ignored_settings(status: DaemonStatus | None, config: Config) -> dict[str, str]:
+    """Maps the settings that change speed or memory, but not the plan, to what that means."""
+    ignored = {}
+    if status and status.engine.backend.provider == "CPU":
+        ignored["engine.backend"] = (
+            "The devices' speeds are measured with their back ends, but the extra memory of ONNX "
+            "Runtime is not counted."
+        )
+    elif not status and config.engine.backend != "native":
+        ignored["engine.backend"] = (
+            "It predicts coeld's own kernels. ONNX Runtime is slower, and needs more memory."
+        )
+    if budget := config.engine.kl_budget:
+        ignored["engine.kl_budget"] = (
+            f"It predicts exact prompts. With a budget of {budget:g}, prefill can be faster."
+        )
+    return ignored
 
 
 def _warn_of_budgets(machines: Sequence[Machine]) -> None:

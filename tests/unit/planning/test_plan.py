@@ -1,6 +1,7 @@
 """Plans: sizes as an import has them, mistakes named, predictions that follow the figures."""
 
 import json
+import re
 from dataclasses import replace
 
 import pytest
@@ -20,6 +21,7 @@ from coeld.planning.shape import find_demand, from_config, parse_shape
 from coeld.store.store import Store
 from coeld.swarm.deployment.fleet import FleetLink
 from coeld.ui.cli import main
+from lab.daemons.agents import ROOT
 from tests.harness.shapes import PI5, shape
 from tests.harness.swarm_status import typed
 
@@ -410,6 +412,16 @@ def test_what_fits_only_with_requantized_layers_says_how_many(tmp_path, capsys) 
     (config := tmp_path / "agent.toml").write_text("[memory]\nnarrow = true")
     assert main([*words, "--context-tokens", "64", "--config", str(config)]) == 0
     assert "Fits with 8 of 32 experts in 4 bits" in capsys.readouterr().out
+
+
+def test_the_command_names_the_settings_that_it_ignores(capsys, tmp_path) -> None:
+    command = ["plan", "--model", "OLMoE-1B-7B", "--store", str(tmp_path), "--devices", PI5]
+    paper = ["--config", str(ROOT / "deploy/paper.toml")]
+    for options, ignored in ([], []), (paper, ["engine.backend", "engine.kl_budget"]):
+        main([*command, "--json", *options])
+        out, error = capsys.readouterr()
+        assert json.loads(out)["ignored_settings"] == ignored
+        assert re.findall(r"the plan ignores ([\w.]+)\. ", error) == ignored
 
 
 def test_a_model_beyond_the_memory_runs_from_disk_and_faster_with_an_ssd_or_a_device() -> None:
