@@ -4,6 +4,7 @@ writes them to coeld/engine/serving/pruning/schedules.toml. Missing models are i
 
 import argparse
 import json
+import subprocess
 import sys
 from pathlib import Path
 
@@ -23,6 +24,14 @@ HEADER = """\
 # the threshold of attention, and for each of those layers the percentages that leave its two
 # batches and its rounding (coeld/wire/pruning.py).
 """
+GRANITE_4_BITS = f"{driver.GRANITE}-4bit"
+
+
+def models() -> dict[str, tuple[str, list[str]]]:
+    """Map the name of each model to its source, and to the arguments of `coeld model add`."""
+    found = {e.name: (e.source, [e.name]) for e in catalogue() if e.tested and e.kind == "chat"}
+    arguments = [driver.GRANITE, "--bits", "4", "--name", GRANITE_4_BITS]
+    return found | {GRANITE_4_BITS: (found[driver.GRANITE][0], arguments)}
 
 
 def search(model: OpenModel) -> Schedules:
@@ -48,7 +57,7 @@ def table(name: str, entry: ShippedSchedules) -> str:
 
 
 def main() -> None:
-    sources = {e.name: e.source for e in catalogue() if e.tested and e.kind == "chat"}
+    sources = models()
     parser = argparse.ArgumentParser(prog="scripts/schedules", description=__doc__)
     parser.add_argument("models", nargs="*", help=f"default: {', '.join(sources)}")
     parser.add_argument("--threads", type=int, default=1)
@@ -57,9 +66,11 @@ def main() -> None:
         parser.error(f"{unknown[0]} is not one of {', '.join(sources)}")
     use_threads(options.threads)
     for name in options.models or sources:
-        driver.install(name)
-        if (manifest := store.manifest(name)).source != sources[name]:
-            sys.exit(f"{name} is not from {sources[name]}: set COELD_STORE to an empty folder.")
+        source, arguments = sources[name]
+        if name not in store.names():
+            subprocess.run([driver.COELD, "model", "add", *arguments], check=True)
+        if (manifest := store.manifest(name)).source != source:
+            sys.exit(f"{name} is not from {source}: set COELD_STORE to an empty folder.")
         (model := OpenModel(manifest, store)).hold_everything()
         bits = shipped.weight_bits(manifest)
         entry = ShippedSchedules(manifest.source, bits, METHOD, search(model))

@@ -30,15 +30,16 @@ class ShippedSchedules(msgspec.Struct, frozen=True):
 
 
 def read_shipped() -> dict[str, ShippedSchedules]:
-    """Return the entries by the models' names in the catalogue."""
+    """Return the entries by the names under which scripts/schedules installs their models."""
     return msgspec.convert(tomllib.loads(FILE.read_text("utf-8")), dict[str, ShippedSchedules])
 
 
 def shipped_schedules(manifest: Manifest) -> Schedules:
     """Return the schedules that were measured on the same weights, if there are any."""
     for entry in read_shipped().values():
-        if (entry.source, entry.method) == (manifest.source, METHOD):
-            return entry.schedules if entry.bits == weight_bits(manifest) else ()
+        is_of_source = (entry.source, entry.method) == (manifest.source, METHOD)
+        if is_of_source and entry.bits == weight_bits(manifest):
+            return entry.schedules
     return ()
 
 

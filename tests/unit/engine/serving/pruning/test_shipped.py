@@ -64,6 +64,13 @@ def test_schedules_follow_the_source_and_the_precision_but_not_the_slices(store,
     assert shipped_schedules(manifest) == ()
 
 
+def test_each_precision_of_a_source_has_its_own_schedules(store, file) -> None:
+    other = ENTRY.replace("[m]", "[n]").replace("experts = [8]", "experts = [4]")
+    file.write_text(ENTRY + other.replace("[], 7]", "[], 5]"))
+    assert shipped_schedules(store.manifest("m")) == SCHEDULES
+    assert shipped_schedules(store.manifest("experts")) == (SCHEDULES[0], Schedule(0.03, (), 5))
+
+
 def test_the_first_request_is_pruned_whatever_was_stored(store, file, tmp_path) -> None:
     manifest = store.manifest("m")
     store_schedules(tmp_path, manifest.hash, (Schedule(0.01, (), 0),))
@@ -88,7 +95,9 @@ def test_a_device_with_the_same_model_from_a_folder_agrees(store, file, tmp_path
 def test_the_tested_chat_models_have_current_schedules_that_grow_with_the_budget() -> None:
     """If this fails, run scripts/schedules."""
     tested = {e.name: (e.source, METHOD) for e in catalogue() if e.tested and e.kind == "chat"}
+    tested["granite-3.1-1b-a400m-4bit"] = tested["granite-3.1-1b-a400m"]
     entries = read_shipped()
+    assert entries["granite-3.1-1b-a400m-4bit"].bits == {"trunk": [8], "experts": [4], "head": [8]}
     assert {name: (each.source, each.method) for name, each in entries.items()} == tested
     for name, entry in entries.items():
         budgets, experts, percents, *row_tables = zip(*entry.schedules, strict=True)
