@@ -21,7 +21,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
-from operator import truediv
+from itertools import product
 from pathlib import Path
 from statistics import mean, median
 
@@ -34,28 +34,30 @@ from benchmarks.distributed.swarm import (
     swarm,
     timed,
 )
-from coeld.engine.core.request import Request
-from coeld.engine.serving.bench.measure import TokenCollector, finish, open_local
+from coeld.engine.serving.bench.measure import open_local
 from coeld.engine.serving.open_model import OpenModel
 from coeld.engine.serving.pruning.pruner import Pruner
 from coeld.store.store import Store, default_store
 from lab.daemons import driver
 from lab.daemons.lab_swarm import group_size
+from lab.daemons.traffic import LAYOUTS, swarm_as, traffic_of
 from lab.engines import held_out
 from lab.engines.row_codecs import shared_out
 from lab.network import Machine, missing
 
 STORE = Store(default_store())
+WARM_UP_TOKENS = 256
+"""A first prompt of this length lets the devices measure their links."""
 
 
 @cache
-def alone() -> OpenModel:
-    return open_local(STORE, STORE.manifest(driver.GRANITE), 1)
+def alone(name: str) -> OpenModel:
+    return open_local(STORE, STORE.manifest(name), 1)
 
 
 @cache
-def references(text: Path, count: int) -> list[held_out.Reference]:
-    return held_out.references(alone(), text.read_text(), count)
+def references(name: str, text: Path, count: int) -> list[held_out.Reference]:
+    return held_out.references(alone(name), text.read_text(), count)
 
 
 def pruner_of(model: OpenModel) -> Pruner:
@@ -68,9 +70,9 @@ def pruner_of(model: OpenModel) -> Pruner:
 
 def quality(arguments: argparse.Namespace, devices: int, budget: float) -> dict[str, list[float]]:
     """Return the mean KL divergence of each answer, by the kind of its prompt."""
-    prompts, found = references(arguments.text, arguments.count), defaultdict(list)
-    group = partial(shared_out, STORE, "tensor", driver.GRANITE, devices)
-    with group() if devices > 1 else nullcontext(alone()) as model:
+    prompts, found = references(arguments.model, arguments.text, arguments.count), defaultdict(list)
+    group = partial(shared_out, STORE, "tensor", arguments.model, devices)
+    with group() if devices > 1 else nullcontext(alone(arguments.model)) as model:
         pruner = pruner_of(model)
         for reference in prompts:
             found[reference.kind].append(held_out.divergence(model, pruner, reference, budget))
@@ -79,11 +81,15 @@ def quality(arguments: argparse.Namespace, devices: int, budget: float) -> dict[
 
 @contextmanager
 def lab_prefills(
-    devices: int, tokens: int, speed: float = PI_SPEED, profile: str = "lan"
+    devices: int,
+    tokens: int,
+    speed: float = PI_SPEED,
+    profile: str = "lan",
+    model: str = driver.GRANITE,
 ) -> Iterator[Callable[[str, float], float]]:
     """Start daemons in the lab. Yield a function that returns the seconds to prefill so many
     tokens of a text with a budget."""
-    manifest, mode = STORE.manifest(driver.GRANITE), "tensor" if devices > 1 else "auto"
+    manifest, mode = STORE.manifest(model), "tensor" if devices > 1 else "auto"
 
     def request(text: str) -> dict:
         return request_for(STORE, manifest, text[: 10 * tokens], tokens, 1)
@@ -105,7 +111,7 @@ def lab_prefills(
 def speed(arguments: argparse.Namespace, devices: int) -> dict[str, list[float]]:
     """Return the seconds of each prefill, by budget."""
     text, found = arguments.text.read_text(), defaultdict(list)
-    setting = arguments.prompt, arguments.speed, arguments.profile
+    setting = arguments.prompt, arguments.speed, arguments.profile, arguments.model
     with lab_prefills(devices, *setting) as prefill_s:
         for budget in [0.0, *arguments.budgets] * arguments.repeats:
             found[str(budget)].append(prefill_s(text, budget))
@@ -113,23 +119,40 @@ def speed(arguments: argparse.Namespace, devices: int) -> dict[str, list[float]]
 
 
 def traffic(arguments: argparse.Namespace) -> None:
-    """Print what two ranks in this process exchange on a slow link, over exact mode."""
+    """Print what three daemons send for one prompt in each layout, exact and with each budget."""
+    manifest, text = STORE.manifest(arguments.model), arguments.text.read_text()
+    engine = {"context_tokens": max(arguments.traffic) + 1, "call_deadline_ms": 30_000}
+    print("| layout | tokens | `kl_budget` | activations, MB | KV copies, MB | interfaces, MB |")
+    print("|---" * 6 + "|")
+    for layout in arguments.layouts:
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            swarm_as(
+                layout, Path(folder), 3, manifest.name, arguments.profile, engine=engine
+            ) as made,
+        ):
+            if layout == "group" and group_size(made[0]) != 3:
+                raise driver.Failed(f"the devices formed a group of {group_size(made[0])}")
+            for index, tokens in enumerate([WARM_UP_TOKENS, *arguments.traffic]):
+                part = text[10 * index :][: 10 * tokens]  # no prompt may find another's pages
+                prompt = request_for(STORE, manifest, part, tokens, 1)["prompt"]
+                for budget in [0.0, *arguments.budgets] if index else [0.0]:
+                    found = traffic_of(made, made[0], prompt, 1, x_coeld={"kl_budget": budget})
+                    wire = found.usage["wire"]
+                    sizes = wire["activation_bytes"], wire["kv_copy_bytes"], found.carried_bytes
+                    cells = " | ".join(f"{size / 1e6:.1f}" for size in sizes)
+                    if index:
+                        print(f"| {layout} | {tokens:,} | {budget:g} | {cells} |", flush=True)
 
-    def sent(prompt: list[int], budget: float) -> tuple[float, float]:
-        pruner.apply(request := Request("r", prompt, 1, TokenCollector(), kl_budget=budget))
-        finish(model, request)
-        usage = request.stats.prefill_usage
-        return request.stats.token_rows, usage.sent_bytes + usage.received_bytes
 
-    print("| tokens | `kl_budget` | token rows | bytes |\n|---|---|---|---|")
-    with shared_out(STORE, "tensor", driver.GRANITE, 2) as model:
-        pruner, text = pruner_of(model), arguments.text.read_text()
-        for tokens in arguments.traffic:
-            prompt = model.text.encode(text[: 10 * tokens])[:tokens]
-            exact = sent(prompt, 0)
-            for budget in arguments.budgets:
-                rows, size = map(truediv, sent(prompt, budget), exact)
-                print(f"| {len(prompt):,} | {budget:g} | × {rows:.3f} | × {size:.3f} |", flush=True)
+def quality_table(arguments: argparse.Namespace) -> int:
+    is_exceeded = False
+    for devices, budget in product(arguments.devices, arguments.budgets):
+        kls = {kind: mean(each) for kind, each in quality(arguments, devices, budget).items()}
+        cells = ", ".join(f"{kind} {kl:.3f}" for kind, kl in kls.items())
+        print(f"devices {devices}, budget {budget:g}: {cells}", flush=True)
+        is_exceeded |= max(kls.values()) > budget
+    return int(is_exceeded)
 
 
 def kept(path: Path, measure: Callable[[], dict[str, list[float]]]) -> dict[str, list[float]]:
@@ -183,6 +206,7 @@ def main() -> int:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
+    parser.add_argument("--model", default=driver.GRANITE, help="one whose schedules ship")
     parser.add_argument("--text", type=Path, default=TEXT, help="prose")
     parser.add_argument("--budgets", type=float, nargs="+", default=[0.01, 0.03, 0.07])
     parser.add_argument("--devices", type=int, nargs="+", choices=(1, 2, 4), default=[1, 4])
@@ -194,17 +218,23 @@ def main() -> int:
     parser.add_argument("--folder", type=Path, help="default: a temporary one")
     parser.add_argument("--svg", type=Path, help="plot speed against KL; needs matplotlib")
     parser.add_argument(
-        "--traffic", type=int, nargs="+", metavar="TOKENS", help="only count rows and bytes"
+        "--traffic", type=int, nargs="+", metavar="TOKENS", help="only count the bytes of daemons"
     )
+    parser.add_argument(
+        "--layouts", nargs="+", choices=LAYOUTS, default=LAYOUTS[:2], help="of --traffic"
+    )
+    parser.add_argument("--quality", action="store_true", help="only measure the KL divergence")
     arguments = parser.parse_args()
-    driver.install(driver.GRANITE)
-    if arguments.traffic:
-        traffic(arguments)
-        return 0
+    driver.install(arguments.model)
+    if arguments.quality:
+        return quality_table(arguments)
     if reason := missing():
         print(f"{reason}.", file=sys.stderr)
         return 2
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that labs are taken down
+    if arguments.traffic:
+        traffic(arguments)
+        return 0
     with tempfile.TemporaryDirectory() as folder:
         arguments.folder = arguments.folder or Path(folder)
         arguments.folder.mkdir(exist_ok=True)

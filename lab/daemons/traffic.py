@@ -44,7 +44,11 @@ def swarm_as(
 
 
 def traffic_of(
-    devices: Sequence[LabDevice], asked: LabDevice, prompt: str, tokens: int, **options: Any
+    devices: Sequence[LabDevice],
+    asked: LabDevice,
+    prompt: str | list[int],
+    tokens: int,
+    **options: Any,
 ) -> Traffic:
     """Count from the start of an answer until its last KV page has been copied."""
     counted, carried = _counted(devices), carried_bytes(devices)
