@@ -70,6 +70,8 @@ RANDOM_READ_BYTES: Final = 52_000
 MISS_EXPONENTS: Final = 2, 5
 """Trained routers span this range (benchmarks/README.md). The first is assumed until measured."""
 
+Nodes = tuple[NodeId, ...]
+
 
 class Cost(NamedTuple):
     """Divides the nanoseconds of a pass by what it waits for. `sum(cost)` is the whole time."""
@@ -131,6 +133,8 @@ class CostModel:
         self._context_tokens = context_tokens
         self._sections = sections(self.demand)
         self._heads = cache(self._head_on)
+        self._calls = cache(self._calls_ns)
+        self._coordinating = cache(self._coordinating_ns)
         self._narrow_part = cache(self._narrow_weights_part)
         self._attended = cache(self.demand.attended)
         full = (each for each in self.demand.caches if each.token_bytes and not each.window)
@@ -147,18 +151,19 @@ class CostModel:
 
     def best_coordinator(self, route: Sequence[StageBlocks], nodes: Sequence[NodeId]) -> NodeId:
         """Return the first of these devices at which a token takes least."""
-        callees = [(ranks(stage), max(stage, key=lambda b: b.size).device) for stage in route]
-        call_ns, last = self._network.call_ns, tuple(ranks(route[-1]))
+        last, callers = tuple(ranks(route[-1])), tuple(nodes)
+        callees = ((tuple(ranks(s)), max(s, key=lambda b: b.size).device) for s in route)
+        calls_ns = map(sum, zip(*(self._calls(*each, callers) for each in callees), strict=True))
+        times_ns = [*map(add, calls_ns, self._coordinating(last, callers))]
+        return nodes[times_ns.index(min(times_ns))]
 
-        def coordinating_ns(node: NodeId) -> int:
-            calls_ns = sum(call_ns(node, callee, 1) for own, callee in callees if node not in own)
-            return (
-                calls_ns
-                + sum(self._heads(last if node in last else (), node))
-                + self._table_ns(node)
-            )
+    def _calls_ns(self, own: Nodes, callee: NodeId, callers: Nodes) -> list[int]:
+        """Return each caller's time to call the stage of these ranks."""
+        return [0 if node in own else self._network.call_ns(node, callee, 1) for node in callers]
 
-        return min(nodes, key=coordinating_ns)
+    def _coordinating_ns(self, last: Nodes, nodes: Nodes) -> list[int]:
+        """Return each device's own work on a token, if the last stage has these ranks."""
+        return [sum(self._heads(last if n in last else (), n)) + self._table_ns(n) for n in nodes]
 
     def step_ns(self, route: Sequence[StageBlocks], coordinator: NodeId, requests: int) -> int:
         """Return the time in which each of several requests decodes one token. The engine divides
