@@ -18,6 +18,7 @@ from coeld.swarm.delivered_links import DeliveredLinks
 from coeld.swarm.deployment.target_speeds import SpeedPredictor
 from coeld.swarm.events import (
     Admission,
+    Answered,
     AnswersRunning,
     ApiMoved,
     AssignSlot,
@@ -68,6 +69,7 @@ from coeld.wire.ipc.node import (
     KvMemoryChanged,
     LinkTimed,
     PassesTimed,
+    RequestsCounted,
     SelfTestEnded,
     SetHealth,
 )
@@ -370,6 +372,10 @@ class Node:
         if isinstance(event, PassesTimed):
             self._decided = None if self._speeds.add(event, now) else self._decided
             return
+        if isinstance(event, AnswersRunning | Answered | RequestsCounted):
+            (slot := self.slots[event.slot]).count(event, now)
+            self._decide_at = min(self._decide_at, slot.due)
+            return
         self._decided = None
         if isinstance(event, ModelEvent):
             self.residency.take(event, now)
@@ -379,8 +385,6 @@ class Node:
             self._resided_for = None
         elif isinstance(event, SubmissionFailed):
             self._submissions.add_failed(event.trace_id, event.content_id, now)
-        elif isinstance(event, AnswersRunning):
-            self.slots[event.slot].count_answers(event.count, now)
         elif isinstance(event, SlotEvent):
             self.slots[event.slot].reconsider()
             self.slots[event.slot].take(event, now)

@@ -16,6 +16,7 @@ from coeld.swarm.deployment.chunks import ChunkChooser
 from coeld.swarm.deployment.slow_holders import changed_works, left_out
 from coeld.swarm.events import (
     Answered,
+    AnswersRunning,
     DraftHeadFound,
     Drained,
     Effect,
@@ -236,6 +237,9 @@ class Slot:
             self._decided_for = device.market, device.supply
             self._place(self.placement, swarm, now)
         self._release(now)
+        self._update_due()
+
+    def _update_due(self) -> None:
         open_due = min(self._placement_due, self.workload_meter.due) if self.placement else NEVER
         self.due = min(self.rate_meter.due, self.rollout.due, open_due)
 
@@ -366,6 +370,12 @@ class Slot:
                 self.advertise(updated(new, offloading=offloads), urgent=False)
             case NanConfirmed():
                 self.advertise(updated(self.record, computes_nan=True))
+            case StoreChecked(is_complete):
+                self._is_stored = is_complete
+
+    def count(self, event: AnswersRunning | Answered | RequestsCounted, now: float) -> None:
+        """Feed the meters. Each request brings four such events, so `due` says when to decide."""
+        match event:
             case RequestsCounted():
                 self.advertise(updated(self.record, computes_nan=False))
                 self.rate_meter.count(event, now)
@@ -373,15 +383,11 @@ class Slot:
             case Answered():
                 self.workload_meter.count(event, now)
                 self._advertise_decode(event)
-            case StoreChecked(is_complete):
-                self._is_stored = is_complete
-
-    def count_answers(self, running: int, now: float) -> None:
-        """A request must not wait for a decision, so none is made unless this is a replica."""
-        self._burst_meter.count(running, now)
-        self._placement_due = min(self._placement_due, self._burst_meter.due)
-        if self.record.is_burst_replica:
-            self.reconsider()
+            case AnswersRunning(running):
+                self._burst_meter.count(running, now)
+                due = now if self.record.is_burst_replica else self._burst_meter.due
+                self._placement_due = min(self._placement_due, due)
+        self._update_due()
 
     def close(self) -> None:
         """Note that nothing of the model is in memory any more, and withdraw its lots and bids."""
