@@ -8,6 +8,7 @@ calls here.
 
 import json
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import Any, Final
 
 from coeld.engine.serving.text.argument_rules import JSON_OPTIONS, ArgumentRules, Lark
@@ -96,16 +97,16 @@ class _Rules:
             answer, text = self._mentions.text_or_calls(self._calls, self._evident_calls)
             unmarked = self._unmarked.answers()
             if self._dialect.syntax == "json":
-                unmarked.append(self._unmarked_json())
+                unmarked.append(self._unmarked_json)
             return self._after_reasoning(either([answer, *unmarked]), text)
         if expected.required and self._dialect.forced_opening:
-            return f"{self._json_call()} {self._rest_of_list()}"
+            return f"{self._json_call} {self._rest_of_list()}"
         answers = [] if expected.required else ["@form"]
         if expected.tools:
             openers = self._dialect.openers[: 1 if expected.required else None]
             answers += [f"{self._mark(opener)} {self._calls(opener)}" for opener in openers]
             if self._dialect is LLAMA:
-                answers.append(self._json_call())
+                answers.append(self._json_call)
         return self._after_reasoning(either(answers))
 
     def _after_reasoning(self, answer: str, text: str = "") -> str:
@@ -142,17 +143,18 @@ class _Rules:
         itself, because free text may follow too."""
         match self._dialect.syntax:
             case "json":
-                return self._unmarked_json()
+                return self._unmarked_json
             case "xml":
-                calls = f'{self._unmarked.first_after(opener)} "</function>" {self._after_call()}'
+                calls = f'{self._unmarked.first_after(opener)} "</function>" {self._after_call}'
             case "params":
                 calls = self._param_calls(opener, self._unmarked.first_after(opener))
             case _:
                 calls = self._unmarked.calls()
         return self._lark.rule(calls)
 
+    @cached_property
     def _unmarked_json(self) -> str:
-        single = f"{self._unmarked_call(FENCE)} {self._after_call()}"
+        single = f"{self._unmarked_call(FENCE)} {self._after_call}"
         first = self._unmarked_call(rf"{FENCE}\[{SPACE}")
         return self._lark.rule(either([single, f"{first} {self._rest_of_list()}"]))
 
@@ -174,10 +176,10 @@ class _Rules:
             return self._literal_calls(opener)
         if self._dialect.syntax == "params":
             return self._param_calls(opener)
-        single = f"{self._call(opener)} {self._after_call()}"
+        single = f"{self._call(opener)} {self._after_call}"
         if self._dialect.syntax != "json":
             return single
-        listed = f'{self._pad} "[" {self._pad} {self._json_call()} {self._rest_of_list()}'
+        listed = f'{self._pad} "[" {self._pad} {self._json_call} {self._rest_of_list()}'
         if self._expected.required:
             return listed if self._dialect.listed else single
         return either([single, listed])
@@ -199,9 +201,10 @@ class _Rules:
         return f"{first or call} {close} {more if self._expected.parallel else ''}"
 
     def _rest_of_list(self) -> str:
-        more = f'("," WS? {self._json_call()})*' if self._expected.parallel else ""
+        more = f'("," WS? {self._json_call})*' if self._expected.parallel else ""
         return f'{more} WS? "]"'
 
+    @cached_property
     def _after_call(self) -> str:
         spelled = map(literal, (*self._dialect.closers, "```"))
         closers = sorted({*map(self._mark, self._dialect.closers), *spelled})
@@ -213,7 +216,7 @@ class _Rules:
 
     def _call(self, opener: str) -> str:
         if self._dialect.syntax == "json":
-            return f"GAP? {self._json_call()}"
+            return f"GAP? {self._json_call}"
         if self._dialect.syntax == "named":
             call_id = f"({self._mark('[CALL_ID]')} /{CALL_ID}/)?"
             return self._name_then_arguments(f"{call_id} {self._mark('[ARGS]')}")
@@ -226,6 +229,7 @@ class _Rules:
         calls = (f"{literal(name)} {between} {rule}" for name, rule in self._arguments.items())
         return self._lark.rule(either(calls))
 
+    @cached_property
     def _json_call(self) -> str:
         """The name comes first. Granite would often start with the arguments, but then picks the
         wrong tool more often, or names none."""

@@ -3,10 +3,10 @@
 llguidance enforces `format` and `pattern` on JSON only, but most templates print strings raw.
 """
 
-import json
 import re
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from json.encoder import encode_basestring
 from typing import Final
 
 from coeld.engine.serving.text.schemas import COMBINATORS, Schema
@@ -48,7 +48,7 @@ _REGEX_ATOM: Final = re.compile(r"\\.|\[(?:\\.|[^\]\\])*\]|.", re.DOTALL)
 
 
 def literal(text: str) -> str:
-    return json.dumps(text, ensure_ascii=False).replace("\x7f", r"\u007f")
+    return encode_basestring(text).replace("\x7f", r"\u007f")
 
 
 def either(options: Iterable[str]) -> str:
