@@ -118,6 +118,7 @@ class Slot:
         self.rollout = Rollout(config.drain_ms / 1000)
         self.placement: Placement | None = None
         self._decided_for: object = None
+        self._demand_seen = 0
         self._placement_due = NEVER
         self._out: list[Effect] = []
         self._model_name = name or ""
@@ -228,6 +229,10 @@ class Slot:
         if now >= self.workload_meter.due and (swarm := self.swarm):
             self._end_period(swarm, now)
         device = self.perception
+        if self._demand_seen != device.demand and self.placement and (swarm := self.swarm):
+            self._demand_seen = device.demand
+            if self._update_volunteer(self.placement, swarm, now):
+                self.reconsider()
         for _ in range(PASSES_MAX):
             current = (
                 self._decided_for == (device.market, device.supply) and now < self._placement_due
@@ -254,8 +259,7 @@ class Slot:
             auction.step(swarm, now)
         switchover.update(swarm, auction.outcome, auction.known)
 
-        in_use = switchover.layout if serving else None
-        state.volunteer.update(swarm, in_use, self._is_stored, self._burst_meter.running, now)
+        self._update_volunteer(state, swarm, now)
         self._burst_meter.update(now)
 
         may_load = serving and not (self.cramped or self.dormant)
@@ -272,6 +276,11 @@ class Slot:
         if still_loading and switchover.served != served_before:
             self._out.append(KeepWaiting())
         self._advertise_progress(state, swarm, now)
+
+    def _update_volunteer(self, state: Placement, swarm: Swarm, now: float) -> bool:
+        in_use = state.switchover.layout if self.rollout.serving else None
+        running = self._burst_meter.running
+        return state.volunteer.update(swarm, in_use, self._is_stored, running, now)
 
     def _send_routes(self, state: Placement, swarm: Swarm, now: float) -> None:
         """Give the engine the route table if it has changed. New addresses alone may wait."""
@@ -316,7 +325,8 @@ class Slot:
             any(bid not in old.bids for bid in new.bids)
             or new.prepared not in ("", old.prepared)
             or new.failing != old.failing
-            or new.burst() != old.burst()
+            or new.demand() != old.demand()
+            or new.is_burst_replica != old.is_burst_replica
             or holdings.is_urgent(swarm.serving(swarm.me.origin))
         )
         self.advertise(new, urgent=others_wait)

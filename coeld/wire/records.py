@@ -181,9 +181,9 @@ class ModelRecord(Struct, frozen=True, array_like=True):
     is_busy_replica: bool = False
     """It is a burst replica, and has had requests for some seconds."""
 
-    def burst(self) -> tuple[int, bool, bool]:
-        """Return the values that the number of burst replicas depends on."""
-        return self.burst_requests, self.is_burst_replica, self.is_busy_replica
+    def demand(self) -> tuple[object, ...]:
+        """Return the values that follow the requests. No route depends on them."""
+        return self.burst_requests, self.is_busy_replica
 
     def market(self) -> tuple[object, ...]:
         """Return the values whose change makes the auction look again."""
@@ -211,7 +211,7 @@ class ModelRecord(Struct, frozen=True, array_like=True):
             self.pruning.schedules,
             self.graces,
             self.late,
-            self.burst(),
+            self.is_burst_replica,
         )
 
 
@@ -358,8 +358,9 @@ class DeviceRecord(Struct, frozen=True, array_like=True, dict=True):
         return self.incarnation, self.host, self.mqtt_port, self.data_host, self.data_port, models
 
     def demand(self) -> tuple[object, ...]:
-        """Return the values that decide which models are open."""
-        models = self.installed, self.wants, self.in_use, self.unloads
+        """Return the values that decide which models are open, and who is a burst replica."""
+        loads = [each.demand() for each in self.models]
+        models = self.installed, self.wants, self.in_use, self.unloads, loads
         return models, self.memory_budget_bytes, self.requantize_off, self.data_port, self.findings
 
     @cached_property

@@ -75,9 +75,10 @@ class Volunteer:
 
     def update(
         self, swarm: Swarm, layout: Layout | None, is_stored: bool, running: int, now: float
-    ) -> None:
-        """`is_stored` says that all weights are on this device's disk, and `running` counts the
-        requests that it coordinates. A replica must be updated whenever that number changes."""
+    ) -> bool:
+        """Return whether an attribute has changed. `is_stored` says that all weights are on this
+        device's disk. `running` counts its requests, and a replica needs every change of that."""
+        before = self.is_replica, self.is_busy, self.due
         if layout and is_stored and _is_free(swarm, layout, swarm.me.origin):
             delay_s = self._delay_s(swarm, layout, running)
             self._changes_at = NEVER if delay_s is None else min(self._changes_at, now + delay_s)
@@ -88,6 +89,7 @@ class Volunteer:
         self._follow_work(running > 0 and answers_alone(swarm, swarm.me.origin), now)
         timers = self._changes_at, self._busy_from, self._busy_until
         self.due = min((at for at in timers if at > now), default=NEVER)
+        return before != (self.is_replica, self.is_busy, self.due)
 
     def _delay_s(self, swarm: Swarm, layout: Layout, running: int) -> float | None:
         """Return after how long the present load makes this device join or leave, if it does."""
