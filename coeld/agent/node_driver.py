@@ -32,6 +32,7 @@ from coeld.swarm.events import (
     SlotEffect,
     Tick,
 )
+from coeld.swarm.node import Deferrable
 from coeld.wire.ipc.node import LoadLots, SetHealth, SetRoutes
 
 TIMER_S: Final = 0.001
@@ -61,16 +62,17 @@ class NodeDriver:
             await run_until(saving, self._drive())
 
     async def _drive(self) -> None:
-        """Messages that wait are decided on together. A slow device that decided on each would
+        """Events that wait are decided on together. A slow device that decided on each would
         fall behind without bound while a swarm reorganises."""
         while True:
             event = await self._next_event()
-            while isinstance(event, MessageReceived) and not self._inbox.empty():
-                self._parts.gossip.note(event.message)
+            while True:
+                if isinstance(event, MessageReceived):
+                    self._parts.gossip.note(event.message)
+                if not isinstance(event, Deferrable) or self._inbox.empty():
+                    break
                 self._parts.core.receive(event, self._clock())
                 event = self._inbox.get_nowait()
-            if isinstance(event, MessageReceived):
-                self._parts.gossip.note(event.message)
             began_s = time.monotonic()
             view, effects = self._parts.core.step(event, self._clock())
             self._parts.node.show(view)

@@ -13,7 +13,7 @@ from coeld.wire.deaths import Death
 from coeld.wire.delivery import LearnedSpeeds
 from coeld.wire.demand import Install, Installed
 from coeld.wire.health import RelapseCause, RelapseRecord
-from coeld.wire.ipc.node import EngineReport, SetHealth, SlotOrder, SlotReport
+from coeld.wire.ipc.node import EngineReport, RequestsCounted, SetHealth, SlotOrder, SlotReport
 from coeld.wire.messages import Message
 from coeld.wire.records import MeasuredLink, NameClaim, TableHolding
 from coeld.wire.rollout import RolloutProgress
@@ -163,6 +163,10 @@ class AnswersRunning(_SlotEvent, frozen=True):
     """The number of answers that this device coordinates has changed. Queued ones count too."""
 
     count: int
+
+
+UsageEvent = Answered | AnswersRunning | RequestsCounted
+"""These only feed meters. Each request brings four."""
 
 
 class StoreChecked(_SlotEvent, frozen=True):

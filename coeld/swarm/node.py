@@ -18,8 +18,6 @@ from coeld.swarm.delivered_links import DeliveredLinks
 from coeld.swarm.deployment.target_speeds import SpeedPredictor
 from coeld.swarm.events import (
     Admission,
-    Answered,
-    AnswersRunning,
     ApiMoved,
     AssignSlot,
     BrokersReached,
@@ -43,6 +41,7 @@ from coeld.swarm.events import (
     StorageChecked,
     SubmissionFailed,
     Tick,
+    UsageEvent,
 )
 from coeld.swarm.health.own_deaths import OwnDeaths
 from coeld.swarm.health.pace import PaceFilter, shares_cpus
@@ -69,7 +68,6 @@ from coeld.wire.ipc.node import (
     KvMemoryChanged,
     LinkTimed,
     PassesTimed,
-    RequestsCounted,
     SelfTestEnded,
     SetHealth,
 )
@@ -79,6 +77,8 @@ from coeld.wire.status_node import NodeStatus
 __all__ = ["Node", "NodeConfig"]
 
 NEVER = float("inf")
+Deferrable = MessageReceived | Tick | UsageEvent
+"""One step may decide for several of these."""
 
 
 class Step(NamedTuple):
@@ -166,10 +166,14 @@ class Node:
         self._due = min(self.perception.due, self._decide_at, self.relapses.due(now))
         return Step(self._show(slots_changed=decides), tuple(out))
 
-    def receive(self, received: MessageReceived, now: float) -> None:
-        """Merge a message without deciding anything: a `step` has to follow at once."""
+    def receive(self, event: Deferrable, now: float) -> None:
+        """Take an event without deciding anything: a `step` has to follow at once."""
         self._now = max(self._now, now + self._set_back_s)
-        self.perception.receive(received.sender, received.message, self._now)
+        if isinstance(event, MessageReceived):
+            self.perception.receive(event.sender, event.message, self._now)
+        else:
+            self._absorb(event, self._now)
+            self._due = min(self._due, max(self._decide_at, self._now))
 
     def admit(self, event: ModelEvent, now: float) -> tuple[NodeView, tuple[Admission, ...]]:
         """Take the event ahead of gossip and placement, and return the requests that may begin or
@@ -372,7 +376,7 @@ class Node:
         if isinstance(event, PassesTimed):
             self._decided = None if self._speeds.add(event, now) else self._decided
             return
-        if isinstance(event, AnswersRunning | Answered | RequestsCounted):
+        if isinstance(event, UsageEvent):
             (slot := self.slots[event.slot]).count(event, now)
             self._decide_at = min(self._decide_at, slot.due)
             return

@@ -30,6 +30,7 @@ from coeld.swarm.events import (
     SlotEvent,
     StoreChecked,
     TableChecked,
+    UsageEvent,
     VersionReplaced,
     WeightsChecked,
 )
@@ -383,8 +384,8 @@ class Slot:
             case StoreChecked(is_complete):
                 self._is_stored = is_complete
 
-    def count(self, event: AnswersRunning | Answered | RequestsCounted, now: float) -> None:
-        """Feed the meters. Each request brings four such events, so `due` says when to decide."""
+    def count(self, event: UsageEvent, now: float) -> None:
+        """Feed the meters. No decision is needed before `due`."""
         match event:
             case RequestsCounted():
                 self.advertise(updated(self.record, computes_nan=False))

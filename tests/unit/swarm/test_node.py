@@ -9,7 +9,10 @@ from msgspec.structs import replace as changed
 
 from coeld.ids import Lot, NodeId
 from coeld.sizing.facts import Resources
+from coeld.swarm.deployment.bursts import BURST_S
 from coeld.swarm.events import (
+    Answered,
+    AnswersRunning,
     Connect,
     Effect,
     EngineStarted,
@@ -23,7 +26,15 @@ from coeld.swarm.events import (
     Send,
     Tick,
 )
-from coeld.wire.ipc.node import CallFailed, DropLots, LoadFailed, LoadLots, LotsLoaded, SetRoutes
+from coeld.wire.ipc.node import (
+    CallFailed,
+    DropLots,
+    LoadFailed,
+    LoadLots,
+    LotsLoaded,
+    RequestsCounted,
+    SetRoutes,
+)
 from coeld.wire.messages import Beat, Delta, SyncRequest
 from coeld.wire.records import MemberEntry, Status
 from tests.harness.lone_node import BIG, DEMAND, ME, PEER, THIRD, Bench, bid_of, of, peer
@@ -351,6 +362,26 @@ def test_messages_that_were_only_heard_are_decided_on_by_the_next_step(bench) ->
         bench.node.receive(MessageReceived(node, message), bench.now)
     [swap] = of(SetRoutes, bench.beat(PEER, 1))
     assert {*swap.table.addresses} == {ME, PEER, THIRD}
+
+
+def test_the_counts_of_a_lone_request_cause_no_decision(bench) -> None:
+    bench.loaded()
+    bench.pass_time(1.0)
+    before = bench.node.view.slots[0].placement
+    bench.feed(AnswersRunning(1), AnswersRunning(0), Answered(9, 9, 0.1), RequestsCounted(1, 9, 9))
+    assert bench.node.view.slots[0].placement is before
+    assert bench.node.perception.me.models[0].request_rates.tokens > 0
+
+
+def test_a_count_that_was_only_received_sets_the_time_of_the_next_decision(bench) -> None:
+    bench.loaded()
+    bench.pass_time(10.0)
+    before = bench.node.view.slots[0].placement
+    bench.node.receive(AnswersRunning(2), bench.now)
+    bench.pass_time(BURST_S - 0.1)
+    assert bench.node.view.slots[0].placement is before
+    bench.pass_time(0.2)
+    assert bench.node.view.slots[0].placement is not before
 
 
 def test_a_winner_that_is_about_to_be_replaced_reaches_the_engine_only_if_it_can_answer(
