@@ -227,6 +227,19 @@ def test_an_answer_that_was_cut_off_says_so(url: str, page: Page) -> None:
     wait_for(page, "document.querySelector('.reply footer')?.innerText.includes('cut off')")
 
 
+def test_an_answer_shows_its_traffic_and_a_device_its_resident_memory(url: str, page: Page) -> None:
+    wire = {"total_bytes": 25_700_000, "kv_copy_bytes": 17_600_000}
+    usage = {"completion_tokens": 1, "x_coeld": {"wire": wire, "dropped_messages": 0}}
+    chunk = json.dumps({"choices": [{"delta": {"content": "Yes"}}], "usage": usage})
+    stream = f"data: {chunk}\n\ndata: [DONE]\n\n"
+    page.route("**/chat/completions", lambda route: route.fulfill(body=stream))
+    page.goto(url)
+    ask(page, "Hello")
+    wait_for(page, ANSWERED)
+    assert "25.7 MB between devices (17.6 MB of KV copies)" in page.text_content(".reply footer")
+    wait_for(page, "/[1-9]\\d+ MB resident/.test(document.getElementById('devices').textContent)")
+
+
 def test_a_group_shows_every_share_and_memory_counts_all_open_models(url: str, page: Page) -> None:
     status = swarm(member(0), member(1), member(2))
     large, standby, me = (one["node"] for one in status["node"]["members"])

@@ -13,6 +13,7 @@ from coeld.host.sensors import Sensors
 from coeld.sizing.readings import Readings
 from coeld.swarm.events import ResourcesSampled
 from coeld.swarm.node_status import describe
+from coeld.swarm.perception.thresholds import with_resources
 from coeld.ui.render.gossip import GossipView
 from coeld.ui.render.overview import overview
 from coeld.wire.records import DeviceRecord, read_record
@@ -54,6 +55,20 @@ def test_readings_reach_the_status_and_the_gossip_of_another_member() -> None:
     known = msgspec.json.decode(asyncio.run(first_line()), type=AnyGossipLine)
     (line,) = (each for each in GossipView().lines(known) if " readings " in each)
     assert " ".join(line.split()[1:]) == f"{sender.id[:4]} readings memory pressure 7 %"
+
+
+def test_resident_memory_is_gossiped_again_only_when_it_has_moved() -> None:
+    def advertised(*sizes_mb: int) -> int | None:
+        record, resources = DeviceRecord("a" * 16, 1, 1), spec(granite(), 1.2).resources()
+        for size_mb in sizes_mb:
+            fresh = replace(resources, readings=Readings(resident_mb=size_mb))
+            record = with_resources(record, fresh, fresh.memory_budget_bytes)
+        return record.readings.resident_mb
+
+    assert (advertised(100, 108, 92), advertised(100, 108, 109)) == (100, 109)
+    assert (advertised(4000, 4120, 3880), advertised(4000, 3879)) == (4000, 3879)
+    lines = status_lines(Readings(), Readings(resident_mb=1711))
+    assert "resident memory: pi1 1,711 MB, pi0 not reported" in lines
 
 
 def test_a_member_on_the_baseline_is_shown_as_not_reported() -> None:

@@ -23,6 +23,7 @@ const readMessage = record({ role: oneOf("user", "assistant"), content: text }, 
   images: listOf(checked((url) => url.startsWith("data:image/"))), files: listOf(record({ name: text, text })),
   reasoning: text, model: text, error: text, notice: text, previous: text,
   tokens: number, speed: number, forgotten: number, omitted: number, cut: oneOf(true, false), repeats: oneOf(true, false),
+  trafficBytes: number, copyBytes: number,
   budgetReached: oneOf(true, false), answeredBy: text, incomplete: oneOf(true, false), tooLarge: oneOf(true, false),
 });
 const readChat = record({ title: text, at: number, messages: listOf(readMessage) },

@@ -65,6 +65,7 @@ function device(status, others, { node, name, state, coeld_version: release }, l
     onDiskBytes: member.offload_bytes ? Math.max(0, served - member.memory_budget_bytes) : 0,
     offload: node === me ? status.engine.stats?.offload : null,
     budgetBytes: member.memory_budget_bytes,
+    residentMb: member.readings?.resident_mb,
     load: member.cpu_load_percent,
     celsius: own || member.celsius || 0,
     alone,

@@ -10,6 +10,7 @@ const NEAR_PX = 80;
 const FORMATTED_MARGIN = "200% 0px"; // two screens above and below
 const LONG_PROMPT_MS = 2000; // the progress of a quicker one would only flicker
 const LONG_PROMPT_TOKENS = 200; // decides until the speed is known
+const size = (bytes) => (bytes >= 1e6 ? `${(bytes / 1e6).toFixed(1)} MB` : `${Math.ceil(bytes / 1e3)} kB`);
 
 /** Show a chat in `log`. `actions.again()` asks the last question anew, and `actions.edit(message, text)`
  * changes a question. `actions.refresh()` has it drawn again. */
@@ -118,13 +119,14 @@ function update(node, message, last, busy, again) {
 }
 
 function told(message, unformatted) {
-  const { answeredBy, tokens, speed, forgotten, omitted, cut, repeats, budgetReached, notice } = message;
+  const { answeredBy, tokens, speed, trafficBytes, copyBytes, forgotten, omitted, cut, repeats, budgetReached, notice } = message;
   const parts = answeredBy ? [answeredBy] : [];
   const hasText = message.content || message.reasoning;
   if (message.tooLarge) parts.push("the model will not see this question later either");
   else if (hasText ? message.incomplete : !message.error && tokens == null) parts.push("incomplete: it was stopped before its end");
   if (tokens) parts.push(`${tokens} tokens${notice ? " after the interruption" : ""}`);
   if (speed) parts.push(`${speed.toFixed(1)} a second`);
+  if (trafficBytes) parts.push(`${size(trafficBytes)} between devices${copyBytes ? ` (${size(copyBytes)} of KV copies)` : ""}`);
   if (forgotten) parts.push(`without the oldest ${forgotten} messages: the context is full`);
   if (omitted) parts.push(`without ${omitted} of the images, which this model was not shown`);
   if (budgetReached) parts.push("reasoning ended at its budget");

@@ -138,7 +138,8 @@ function device(one, showsRelease) {
   const lines = [
     [layers.length && `layers ${ranges(layers)}`, partial.length && `a share of layers ${ranges(partial)}`],
     [one.alone ? "answers alone" : standby.length && `standby copies of layers ${ranges(standby)}`],
-    [`${mb(heldBytes)} of ${mb(budgetBytes)} MB used`, `CPU ${load} %`, celsius && `${celsius} °C`],
+    [`${mb(heldBytes)} of ${mb(budgetBytes)} MB for weights`, one.residentMb && `${count(one.residentMb)} MB resident`],
+    [`CPU ${load} %`, celsius && `${celsius} °C`],
     [otherBytes && `other open models take ${mb(otherBytes)} MB`],
     [onDiskBytes && `${mb(onDiskBytes)} MB more on disk`, ...diskTraffic(offload)],
     link?.up === false ? ["link down"]

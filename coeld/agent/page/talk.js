@@ -163,6 +163,8 @@ function take(chunk, reply, earlierMessages) {
   if (chunk.usage) {
     reply.tokens = chunk.usage.completion_tokens;
     reply.speed = chunk.usage.x_coeld.decode_tokens_per_s;
+    reply.trafficBytes = chunk.usage.x_coeld.wire?.total_bytes || undefined;
+    reply.copyBytes = chunk.usage.x_coeld.wire?.kv_copy_bytes || undefined;
     reply.answeredBy = chunk.usage.x_coeld.answered_by_model;
     reply.repeats = chunk.usage.x_coeld.repeats || undefined;
     reply.budgetReached = chunk.usage.x_coeld.reasoning_budget_reached;

@@ -15,7 +15,7 @@ from coeld.engine.model.kv_cache.epochs import RETURN_MARGIN_S
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.engine.model.limits import EngineLimits
 from coeld.engine.parallel.kv_copies.copier import Copier
-from coeld.engine.parallel.kv_copies.copy_session import CopyService
+from coeld.engine.parallel.kv_copies.copy_session import CopyService, RemoteCopies
 from coeld.errors import Interrupted, PeerGone
 from lab.engines.layouts import Span
 from lab.engines.span_devices import (
@@ -66,6 +66,19 @@ def test_a_loss_costs_only_the_tokens_after_the_last_page(three, exact, lost, sh
     drain(*three)
     assert all(all_counted(each.model.kv) for each in three)
     assert shared or until(lambda: not any(each.model.kv.bytes for each in three))
+
+
+def test_an_answer_knows_the_size_of_the_copies_that_it_causes(three, monkeypatch) -> None:
+    sizes, store = [], RemoteCopies.store
+
+    def counting(remote: RemoteCopies, index: int, copy, gpu: bool) -> bool:
+        sizes.append(copy.data.nbytes)
+        return store(remote, index, copy, gpu)
+
+    monkeypatch.setattr(RemoteCopies, "store", counting)
+    request = turn(three[0], PROMPT)
+    drain(*three)
+    assert request.stats.kv_copy_bytes == sum(sizes) > 0
 
 
 def test_a_standby_outside_the_route_takes_over_a_cache_of_8_bits(device, route) -> None:
