@@ -293,7 +293,7 @@ def further_day(home: Household) -> Day:
 
 
 @contextmanager
-def _shared_searches() -> Iterator[None]:
+def shared_searches() -> Iterator[None]:
     """All devices search the same fleets for a better layout, and the search is pure."""
     plan, found = drift.plan, {}
 
@@ -313,6 +313,6 @@ def _shared_searches() -> Iterator[None]:
 def measure(seed: int, for_a_day: bool = False) -> Outcome:
     home, uncorrected = household(seed), household(seed)
     uncorrected.corrects = False
-    with _shared_searches():
+    with shared_searches():
         speeds = *best_speeds(home.truth()), after_an_hour(home), after_an_hour(uncorrected)
         return Outcome(*speeds, further_day(home) if for_a_day else None)
