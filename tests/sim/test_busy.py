@@ -61,6 +61,16 @@ def test_a_busy_rank_is_left_out_and_comes_back_without_any_move(count, share, p
     assert moved(world) == before
 
 
+@pytest.mark.parametrize(("machine", "is_left_out"), [(7, True), (0, False)], ids=["one", "two"])
+def test_a_throttled_rank_leaves_the_memory_bus_to_a_standby_on_its_machine(machine, is_left_out):
+    world = swarm_of(2, 1.3, spans=False, cores=CoreShare(machine, 50))
+    quick, slow = world.up()
+    live(world, slow, Pace(69), 4)
+    assert quick.table.slow == ({slow.id} if is_left_out else set())
+    live(world, quick, Pace(69), 4)  # the whole machine is hot
+    assert not quick.table.slow
+
+
 def test_a_slowed_rank_stays_out_when_the_others_speed_is_corrected():
     world = swarm_of(2, 1.3, spans=False)
     quick, slow = world.up()

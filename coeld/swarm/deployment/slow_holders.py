@@ -3,6 +3,7 @@
 from collections.abc import Collection, Mapping
 
 from coeld.ids import NodeId
+from coeld.sizing.facts import FULL_PACE
 from coeld.sizing.shares import WORK_MAX
 from coeld.swarm.deployment.cost import CostModel
 from coeld.swarm.deployment.fleet import EQUAL_WITHIN, fleet_of
@@ -47,7 +48,8 @@ def left_out(
     ones already. A single holder stays: requests go to a replica if that is faster.
 
     The `kept` ones are not priced again. Their speed is not measured while they are slowed, so a
-    correction of the others' speeds would only make them look better."""
+    correction of the others' speeds would only make them look better. Nor is a throttled holder
+    priced if its standby can take its part of their machine's memory bandwidth."""
     without = swarm.gone(layout).union(absent)
     paces = {node: swarm.records[node].device.pace for node in layout.holders - without}
     slowed = sorted((pace, node) for node, pace in paces.items() if pace.percent < 100)
@@ -65,10 +67,31 @@ def left_out(
             swarm.can_run(layout, fewer, offloading=False)
             and swarm.is_replaced(layout, node, without)
             and (pace.lasting or _is_standby_in_memory(swarm, layout, node))
-            and (node in kept or request_ns(fewer) < request_ns(without))
+            and (
+                node in kept
+                or (not pace.busy and _has_standby_on_its_machine(swarm, layout, node, without))
+                or request_ns(fewer) < request_ns(without)
+            )
         ):
             without = fewer
     return without.intersection(paces)
+
+
+def _has_standby_on_its_machine(
+    swarm: Swarm, layout: Layout, node: NodeId, without: Collection[NodeId]
+) -> bool:
+    """Check that all its standbys are holders at full pace on its own machine. Such daemons share
+    the memory bus, so each is faster when the other computes less. Then the pace understates a
+    slowdown, and the speed of the standby's passes understates its speed alone."""
+    machine = swarm.records[node].device.cores.machine
+    standbys = [other for other in layout.devices if layout.standby_lots(other, [node])]
+    return bool(machine and standbys) and all(
+        other in layout.holders
+        and other not in without
+        and swarm.records[other].device.cores.machine == machine
+        and swarm.records[other].device.pace == FULL_PACE
+        for other in standbys
+    )
 
 
 def _is_standby_in_memory(swarm: Swarm, layout: Layout, node: NodeId) -> bool:
