@@ -238,7 +238,7 @@ def enough_each(found: Forecast) -> int:
 def forecast(demand: ModelDemand, machines: Sequence[Machine], usage: Workload) -> Forecast:
     """Place the model and predict how it would run."""
     machines = [as_benched(machine, demand) for machine in machines]
-    fleet = _fleet(demand, machines, usage)
+    fleet = planned_fleet(demand, machines, usage)
     nothing = (0,) * len(machines)
     plan = Forecast(demand, tuple(machines), usage, owned=nothing, held=nothing)
     layout = predicted_winner(fleet)
@@ -258,7 +258,7 @@ def forecast(demand: ModelDemand, machines: Sequence[Machine], usage: Workload) 
     return found
 
 
-def _fleet(demand: ModelDemand, machines: Sequence[Machine], usage: Workload) -> Fleet:
+def planned_fleet(demand: ModelDemand, machines: Sequence[Machine], usage: Workload) -> Fleet:
     crowds = crowds_percent([machine.cores for machine in machines])
     rooms = rooms_bytes(demand, machines)
     named = {node_of(index): machine for index, machine in enumerate(machines)}
@@ -395,7 +395,7 @@ def loss_model(plan: Forecast) -> LossModel | None:
         return None
     rows = zip(plan.machines, plan.memories, plan.held, strict=True)
     holders = {node_of(at): Holder(*row) for at, row in enumerate(rows)}
-    fleet = _fleet(plan.demand, plan.machines, plan.usage)
+    fleet = planned_fleet(plan.demand, plan.machines, plan.usage)
     return LossModel(fleet, layout, holders, asker) if all(layout.standby) else None
 
 

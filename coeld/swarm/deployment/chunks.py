@@ -51,18 +51,24 @@ def chunk_gain(
 
 
 class ChunkChooser:
-    """Chooses the chunks of this device's requests, once for each route."""
+    """Chooses the chunks of this device's requests, anew if the route or its offers change."""
 
     def __init__(self) -> None:
         self._blocks: tuple[Block, ...] | None = None
+        self._route: Sequence[StageBlocks] = ()
+        self._nodes: set[NodeId] = set()
+        self._figures: object = None
         self._sizes: ChunkSizes = ()
 
     def sizes(self, swarm: Swarm, layout: Layout | None, absent: Collection[NodeId]) -> ChunkSizes:
         blocks, me = layout.blocks(absent) if layout else None, swarm.me.origin
         if blocks != self._blocks:
-            self._blocks, self._sizes = blocks, ()
-            route, nodes = stages(blocks or ()), {me, *ranks(blocks or ())}
-            if len(route) > 1 and nodes <= swarm.records.keys():
-                fleet = fleet_of(swarm.demand, [swarm.records[node] for node in nodes])
-                self._sizes = chunk_sizes(fleet, route, me)
+            self._blocks, self._figures, self._sizes = blocks, None, ()
+            self._route, self._nodes = stages(blocks or ()), {me, *ranks(blocks or ())}
+        if len(self._route) > 1 and self._nodes <= swarm.records.keys():
+            offers = [swarm.records[node] for node in self._nodes]
+            speeds = [(each.device.kernel_mb_per_s, each.device.row_mb_per_s) for each in offers]
+            if (figures := (speeds, swarm.me.device.links)) != self._figures:
+                self._figures = figures
+                self._sizes = chunk_sizes(fleet_of(swarm.demand, offers), self._route, me)
         return self._sizes

@@ -9,7 +9,7 @@ import pytest
 from coeld.importing.sources.catalogue import lookup
 from coeld.planning.fit import catalogue_demand
 from coeld.planning.fleet import read_fleet
-from coeld.planning.forecast import Workload, _fleet
+from coeld.planning.forecast import Workload, planned_fleet
 from coeld.swarm.deployment.cost import CostModel
 from coeld.swarm.deployment.fleet import Fleet
 from coeld.swarm.deployment.outlines import LayoutBuilder
@@ -25,7 +25,7 @@ GRANITE, QWEN = "granite-3.1-1b-a400m", "qwen3-30b-a3b"
 
 def fleet(model: str, devices: str, users: int) -> Fleet:
     usage = Workload(summary=DEFAULT_WORKLOAD._replace(users=users))
-    return _fleet(catalogue_demand(lookup(model)), read_fleet(devices), usage)
+    return planned_fleet(catalogue_demand(lookup(model)), read_fleet(devices), usage)
 
 
 def tokens_per_s(model: str, count: int) -> float:

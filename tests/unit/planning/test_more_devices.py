@@ -10,7 +10,7 @@ import pytest
 from coeld.importing.sources.catalogue import catalogue
 from coeld.planning.fit import catalogue_demand
 from coeld.planning.fleet import LINKS, profiles, read_fleet
-from coeld.planning.forecast import Workload, _fleet
+from coeld.planning.forecast import Workload, planned_fleet
 from coeld.swarm.deployment.cost import CostModel
 from coeld.swarm.deployment.planner import predicted_winner
 from coeld.swarm.deployment.price import Pricing
@@ -29,7 +29,7 @@ def check_growth(model: str, profile: str, link: str, workload: WorkloadSummary)
     demand, found = catalogue_demand(MODELS[model]), []
     machines = [replace(each, link=link) for each in read_fleet(f"12x{profile}")]
     for count in range(1, 13):
-        fleet = _fleet(demand, machines[:count], Workload(summary=workload))
+        fleet = planned_fleet(demand, machines[:count], Workload(summary=workload))
         if layout := predicted_winner(fleet):
             pricing = Pricing(CostModel(fleet, layout.offloading))
             has_slow_group = not all(map(fleet.can_group, map(ranks, stages(layout.primary))))

@@ -10,12 +10,15 @@ from coeld.engine.parallel.pipeline import Pipeline
 from coeld.importing.sources.catalogue import lookup
 from coeld.planning.fit import catalogue_demand
 from coeld.planning.fleet import read_fleet
-from coeld.planning.forecast import Workload, _fleet
+from coeld.planning.forecast import Workload, planned_fleet
 from coeld.sizing.facts import CHUNK_TOKENS
+from coeld.swarm.delivered import SAMPLES_MIN
 from coeld.swarm.deployment.chunks import chunk_sizes
+from coeld.wire.ipc.node import PassesTimed
 from coeld.wire.layout import Block
 from coeld.wire.routes import chunk_for
 from lab.engines.span_devices import CHAIN, A, B, C, Device, following, random_tokens, table
+from lab.simulation.crowds import ProfiledSpec
 from lab.simulation.fleets import WIFI, granite, spec, started
 
 PROMPT = random_tokens(Random(0), 100)
@@ -82,7 +85,7 @@ def test_a_kl_budget_or_a_running_answer_keeps_the_usual_chunk(asked, chunks) ->
 def test_the_cost_model_keeps_large_chunks_for_many_experts(model, tokens, chunk) -> None:
     demand = catalogue_demand(lookup(model))
     pis = [replace(each, link="wifi") for each in read_fleet("4xraspberry-pi-5")]
-    fleet, size = _fleet(demand, pis, Workload()), demand.layers // 4
+    fleet, size = planned_fleet(demand, pis, Workload()), demand.layers // 4
     route = [
         (Block(node, at * size, (at + 1) * size, 0, size * demand.experts),)
         for at, node in enumerate(fleet.devices)
@@ -93,3 +96,15 @@ def test_the_cost_model_keeps_large_chunks_for_many_experts(model, tokens, chunk
 def test_every_agent_of_a_pipeline_tells_its_engine() -> None:
     world = started(0, granite(), [spec(granite(), 0.4)] * 4, WIFI)
     assert all(chunk_for(each.table.chunk_sizes, 128) < CHUNK_TOKENS for each in world.up())
+
+
+def test_the_chunks_follow_corrected_speeds() -> None:
+    pi = ProfiledSpec(spec(granite(), 0.4).budget_bytes, 11_400, 800, row_mb_per_s=90_000)
+    world = started(0, granite(), [pi] * 4, WIFI)
+    first = world.up()[0]
+    layout, before = first.table.layout, chunk_for(first.table.chunk_sizes, 128)
+    for _ in range(SAMPLES_MIN):
+        world.feed(first, PassesTimed(decode_mb_per_s=1000))
+    world.run(5)
+    assert first.table.layout == layout
+    assert chunk_for(first.table.chunk_sizes, 128) > before

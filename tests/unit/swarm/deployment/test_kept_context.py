@@ -7,7 +7,7 @@ import pytest
 from coeld.importing.sources.catalogue import lookup
 from coeld.planning.fit import catalogue_demand
 from coeld.planning.fleet import read_fleet
-from coeld.planning.forecast import Workload, _fleet, node_of
+from coeld.planning.forecast import Workload, node_of, planned_fleet
 from coeld.swarm.deployment.fleet import Fleet
 from coeld.swarm.deployment.planner import plan
 from coeld.wire.layout import Layout, Standing, decode_layout
@@ -18,7 +18,7 @@ LOST = node_of(3)
 @pytest.fixture(scope="module")
 def four() -> Fleet:
     demand = catalogue_demand(lookup("qwen3-30b-a3b-instruct-2507"))
-    return _fleet(demand, read_fleet("4xraspberry-pi-5"), Workload())
+    return planned_fleet(demand, read_fleet("4xraspberry-pi-5"), Workload())
 
 
 @pytest.fixture(scope="module")
