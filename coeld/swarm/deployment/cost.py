@@ -43,7 +43,7 @@ from coeld.sizing.facts import (
     DRAFT_VOCABULARY_MIN,
     SCORE_PERCENT,
 )
-from coeld.sizing.sections import SUM_VALUE_COST, Section, layer_work_ns, sections
+from coeld.sizing.sections import PIPELINE_PERCENT, SUM_VALUE_COST, Section, layer_work_ns, sections
 from coeld.swarm.deployment.balance import ExpertChoice, balanced_ns, busiest_ns
 from coeld.swarm.deployment.fleet import Fleet
 from coeld.swarm.deployment.network_cost import (
@@ -55,9 +55,6 @@ from coeld.swarm.deployment.network_cost import (
 )
 from coeld.wire.layout import StageBlocks, leader, ranks
 
-PIPELINE_PERCENT: Final = 117
-"""A stage's prefill takes longer in a pipeline: its chunks are smaller, and their times vary with
-the context."""
 CANDIDATES_BYTES: Final = 40 * 8
 """With a top-k of 40, a rank sends this much for its largest logits and their indices."""
 SCATTERED_ROWS_MIN: Final = 16
