@@ -16,8 +16,11 @@ import pytest
 
 from coeld.agent.api.server.keys import Keys
 from coeld.agent.shared_state.replica import Replica
+from coeld.agent.speeds_file import SpeedsFile
 from coeld.settings.config import load
 from coeld.trust import swarm_key
+from coeld.wire.delivery import LearnedLink, LearnedSpeed, LearnedSpeeds
+from coeld.wire.workload import WorkloadSummary
 from lab.daemons.agents import running, serving
 from lab.daemons.driver import free_ports
 from tests.fakes.agents import Device
@@ -79,6 +82,15 @@ def test_only_a_key_that_was_made_for_it_is_an_owner_key() -> None:
     secrets = "coeld-plain", "coeld-admin", "coeld-owner"
     rights = [(keys.opens(key), keys.manages(key), keys.owns(key)) for key in secrets]
     assert rights == [(True, False, False), (True, True, False), (True, True, True)]
+
+
+def test_learned_speeds_links_and_workloads_keep_their_values() -> None:
+    assert SpeedsFile(SAMPLE.with_name("speeds-1"), "519bb0cbb0ed0491").read() == LearnedSpeeds(
+        hardware="0123456789abcdef",
+        models={"5e" * 32: (LearnedSpeed(7100, 9400), LearnedSpeed(74_000, 86_000))},
+        links={"4dff54a86067e6db": LearnedLink(3325, 26, rtt_us=4728, mb_per_s=5)},
+        workloads={"granite": WorkloadSummary(128, 64, users=8)},
+    )
 
 
 def test_every_setting_keeps_its_value() -> None:
