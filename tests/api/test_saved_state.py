@@ -49,7 +49,10 @@ def device(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Device]:
     identity = state / "identity.json"
     identity.write_text(identity.read_text().replace("INODE", str(state.stat().st_ino)))
     with running(one):
-        one.wait(serving)
+        one.wait(lambda status: status["verdict"]["state"] in ("ready", "degraded"))
+        assert not serving(one.status()), "it is paused and alone, and has not been asked"
+        assert one.request("GET", "/health")[0] == 200
+        assert one.request("POST", "/v1/completions", {"prompt": "Hi", "max_tokens": 1})[0] == 200
         yield one
 
 

@@ -204,14 +204,15 @@ def _serves(status: DaemonStatus, name: str) -> bool:
 
 
 def _wait_until_loaded(socket: Path, check_alive: Callable[[], None]) -> None:
-    """Also returns when waiting does not help, as when memory is short."""
+    """Also returns when waiting does not help, as when memory is short or the device is paused."""
     seen, deadline = None, time.monotonic() + STALL_S
     while time.monotonic() < deadline:
         check_alive()
         if status := daemon_status(socket):
             routes, engine = status.node.routes, status.engine
             stuck = routes.missing_bytes or engine.load_trouble
-            if stuck or 0 < routes.total == routes.covered:
+            awaits_request = status.verdict.state != "starting" and status.node.this_device.sparing
+            if stuck or awaits_request or 0 < routes.total == routes.covered:
                 return
             state = routes.covered, engine.stats and engine.stats.lots, status.weights.fetching
             if state != seen:
