@@ -39,7 +39,7 @@ DEPTHS = 250, 250 + 1024
 """Attention is traced at these positions, and is linear in the position."""
 FEW_WINDOWS = 10
 """Small parts are estimated from a smaller sample."""
-OPERATORS = "delta_net experts gpu layers pruning recurrent tiles"
+OPERATORS = "delta_net experts gpu integer_experts layers pruning recurrent tiles"
 SOURCES = (
     *(f"operators/{name}.c" for name in OPERATORS.split()),
     *("allreduce/*.c", "attention/*.c", "support/onnx*.c"),

@@ -2,6 +2,7 @@
 
 import ctypes
 import mmap
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
@@ -38,6 +39,19 @@ class _HeapCounts(ctypes.Structure):
 _mallinfo2 = getattr(ctypes.CDLL(None), "mallinfo2", None)
 if _mallinfo2 is not None:
     _mallinfo2.restype = _HeapCounts
+
+
+class ThreadBuffer(threading.local):
+    """Gives each thread one buffer, until that thread ends. Faulting in the pages of a new buffer
+    takes longer than filling them."""
+
+    _buffer = bytearray()
+
+    def take(self, size_bytes: int) -> memoryview:
+        """Return writable memory, which this thread's next call may return again."""
+        if len(self._buffer) < size_bytes:
+            self._buffer = bytearray(size_bytes)
+        return memoryview(self._buffer)[:size_bytes]
 
 
 def allocated_bytes() -> int:

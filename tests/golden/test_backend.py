@@ -14,8 +14,8 @@ import pytest
 from coeld.engine.model.batch import Pruning, RowCount
 from coeld.engine.model.experts import LotsDamaged
 from coeld.engine.model.graphs import some_experts
-from coeld.engine.model.native.sessions import CpuSession
-from coeld.engine.model.ort import cpu
+from coeld.engine.model.native.sessions import CpuSession, IntegerExpert, IntegerProduct
+from coeld.engine.model.ort import cpu, integer_experts
 from coeld.engine.model.weights import Weights
 from coeld.engine.serving.open_model import OpenModel
 from coeld.errors import OnnxRuntimeError
@@ -65,12 +65,55 @@ def all_rows(shape, request) -> int:
     return shape.top_k * (tokens * (shape.layers - 1) + request.generated)
 
 
-def test_int8_experts_run_as_they_are_stored_and_are_in_memory_once(moe) -> None:
-    manifest, store = moe
-    with patch.object(cpu, "CpuSession", wraps=CpuSession) as opening:
+@pytest.fixture
+def saturating(monkeypatch) -> None:
+    """Stands for a processor on which no integer product is exact."""
+    monkeypatch.setattr(integer_experts, "exact_level_type", lambda: None)
+
+
+def kinds_of_sessions(model: OpenModel) -> set[type]:
+    return {type(each) for held in model.experts.held.resident.values() for each in held.sessions}
+
+
+@pytest.mark.usefixtures("saturating")
+def test_without_exact_products_int8_experts_run_as_they_are_stored(moe) -> None:
+    (manifest, store), opened = moe, set()
+
+    def noting(blob, **options) -> CpuSession:
+        opened.add(bytes(blob))
+        return CpuSession(blob, **options)
+
+    with patch.object(cpu, "CpuSession", noting):
         model = on_backend(*moe)
     stored = {store.blob_path(ref).read_bytes() for layer in manifest.experts for ref in layer}
-    assert {bytes(call.args[0]) for call in opening.call_args_list} == stored
+    assert opened == stored
+    assert_like_native(model, store)
+
+
+def test_integer_products_that_differ_from_the_kernels_give_way_to_the_stored_graph(moe) -> None:
+    def silenced(session, k, scales, bias) -> IntegerProduct:
+        return IntegerProduct(session, k, 0 * scales, bias)
+
+    assert integer_experts.exact_level_type()
+    with patch.object(integer_experts, "IntegerProduct", silenced):
+        model = on_backend(*moe)
+    assert (kinds_of_sessions(model), model.backend.native_for) == ({CpuSession}, ())
+
+
+def test_no_bit_of_a_token_depends_on_its_batch(moe) -> None:
+    shape, model = moe[0].shape, on_backend(*moe)
+    run = some_experts(shape, [model.experts.held.resident[Lot(1, at)] for at in range(2)])
+    rng = np.random.default_rng(0)
+    x = rng.standard_normal((70, shape.hidden)) * rng.uniform(0.1, 10, (70, 1))
+    x[::9, 3] *= 1000
+    gates = rng.integers(0, 3, (70, 2)) / 2
+    alone = [run(row[None], own[None])[0] for row, own in zip(x, gates, strict=True)]
+    assert np.array_equal(run(x, gates), alone)
+
+
+def test_int8_experts_run_as_integer_products_and_are_in_memory_once(moe) -> None:
+    store, model = moe[1], on_backend(*moe)
+    assert kinds_of_sessions(model) == {IntegerExpert}
     assert not any(expert.tensors for expert in model.experts.held.resident.values())
     assert model.backend.describe() == "onnxruntime (CPU provider)"
     assert_like_native(model, store)
@@ -143,6 +186,14 @@ def test_stripes_run_in_generated_graphs(tmp_path, kinds) -> None:
     assert_like_native(model, store)
 
 
+def test_stripes_of_8_bits_run_as_integer_products(tmp_path) -> None:
+    source, store = write_granite(tmp_path / "m.gguf", ["F16"]), Store(tmp_path)
+    with patch.object(slices, "LOTS_MAX", 1):
+        model = on_backend(import_file(store, source, "m", precision=Precision(bits=8)), store)
+    assert (model.manifest.shape.stripes, kinds_of_sessions(model)) == (2, {IntegerExpert})
+    assert_like_native(model, store)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", [2, 3, 4, 32])
 def test_other_bit_widths_run_as_they_are_stored(tmp_path, bits) -> None:
@@ -163,6 +214,7 @@ def test_what_stays_native_for_lack_of_memory_is_named(moe) -> None:
         assert_like_native(model, moe[1], requantized=[1])
 
 
+@pytest.mark.usefixtures("saturating")
 def test_experts_that_onnx_runtime_computes_wrongly_stay_native_and_are_named(moe) -> None:
     with patch.object(CpuSession, "run", lambda _self, x, _columns: 0 * x):
         model = on_backend(*moe)
@@ -172,6 +224,7 @@ def test_experts_that_onnx_runtime_computes_wrongly_stay_native_and_are_named(mo
     assert not any(expert.sessions for expert in model.experts.held.resident.values())
 
 
+@pytest.mark.usefixtures("saturating")
 def test_a_check_that_fails_while_another_expert_is_opened_keeps_both_native(moe) -> None:
     with patch.object(cpu.CpuProvider, "open", side_effect=lambda source: source.weights()) as seen:
         on_backend(*moe)

@@ -22,7 +22,7 @@ from coeld.engine.model.shards import Carried, carried_by
 from coeld.engine.model.verification import Probe, expert_probes, trunk_probes
 from coeld.engine.model.weights import Cut, WeightMemory, Weights, never, side_by_side
 from coeld.errors import BadChecksum
-from coeld.host.heap import mapping_large_buffers
+from coeld.host.heap import ThreadBuffer, mapping_large_buffers
 from coeld.ids import Lot
 from coeld.sizing.lot_sets import LotSet, lot_set
 from coeld.store.manifest import Manifest
@@ -51,8 +51,8 @@ class ExpertSource(NamedTuple):
     rows: Callable[[Weights], list[list[int]]]
     """Makes the table row of each stripe."""
     weights: Callable[[], Weights]
-    model: Callable[[], bytearray] | None = None
-    """Reads its blob, if it has one of its own."""
+    model: Callable[[], memoryview] | None = None
+    """Reads its blob, if it has one of its own. That is valid until the thread reads another."""
 
 
 class Held:
@@ -127,6 +127,7 @@ class ExpertSet:
         self._empty = {Lot(*at) for at in np.ndindex(shape.dense_layers, shape.experts)}
         """These lots of dense layers are always resident."""
         self._open: Callable[[ExpertSource], Weights] | None = None
+        self._blobs = ThreadBuffer()
         self._change = threading.Lock()
         """This lock is held while the set changes; running takes no lock."""
 
@@ -239,11 +240,11 @@ class ExpertSet:
             raise LotsDamaged(self._store.damage_message([ref]), frozenset([lot]))
         return weights
 
-    def _model(self, lot: Lot) -> bytearray:
+    def _model(self, lot: Lot) -> memoryview:
         """Return an expert's blob. Raises LotsDamaged."""
         ref = self._expert(lot)
-        model = bytearray(ref.bytes)
-        if not self._store.read(ref, [memoryview(model)]):
+        model = self._blobs.take(ref.bytes)
+        if not self._store.read(ref, [model]):
             self._store.remove_damaged([ref])
             raise LotsDamaged(self._store.damage_message([ref]), frozenset([lot]))
         return model

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from numpy.ctypeslib import as_array
 from numpy.typing import NDArray
 
-from coeld.engine.model.native.sessions import CpuSession
+from coeld.engine.model.native.sessions import ExpertSession
 from coeld.engine.model.native.structs import format_address
 from coeld.host.heap import keep_out_of_swap
 from coeld.store.onnx_blobs import by_stripe, describe
@@ -63,7 +63,7 @@ class Weights:
     """Keeps the tensors of a blob in memory, for as long as this object lives."""
 
     def __init__(
-        self, ref: BlobRef, tensors: dict[str, Array], sessions: Sequence[CpuSession] = ()
+        self, ref: BlobRef, tensors: dict[str, Array], sessions: Sequence[ExpertSession] = ()
     ) -> None:
         self.ref = ref
         self.tensors = tensors

@@ -25,6 +25,7 @@ from coeld.engine.model.graphs import STEP, Graph, attention, linear_graph, part
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS
 from coeld.engine.model.native import read_memory, structs
 from coeld.engine.model.native.sessions import CpuSession
+from coeld.engine.model.ort.integer_experts import integer_expert
 from coeld.engine.model.weights import Weights
 from coeld.errors import OnnxRuntimeError
 from coeld.host import memory
@@ -147,6 +148,9 @@ def _layer(levels: Levels | None = None) -> list[Weights]:
 
 
 def _as_session(expert: Weights) -> Weights:
+    row = part_row(expert, expert_matrices(SHAPE))
+    if in_integers := integer_expert(row, SHAPE.expert_width, WIDTH):
+        return Weights(expert.ref, {}, [in_integers])
     session = CpuSession(b"".join(expert_blob(expert.tensors, SHAPE).pieces), gated=True)
     session.run(np.ones((1, WIDTH), np.float32), WIDTH)
     return Weights(expert.ref, {}, [session])

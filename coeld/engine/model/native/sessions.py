@@ -26,6 +26,17 @@ class _Session(ctypes.Structure):
         ("input", ctypes.c_char_p),
         ("output", ctypes.c_char_p),
         ("gated", ctypes.c_int64),
+        ("matrices", ctypes.c_void_p),
+    )
+
+
+class _IntegerMatrix(ctypes.Structure):
+    _fields_ = (
+        ("session", ctypes.c_void_p),
+        ("n", ctypes.c_int64),
+        ("k", ctypes.c_int64),
+        ("scales", ctypes.c_void_p),
+        ("bias", ctypes.c_void_p),
     )
 
 
@@ -33,7 +44,7 @@ class CpuSession:
     """Holds an open model, with its own copy of the weights. It is thread-safe."""
 
     def __init__(
-        self, model: bytes | bytearray, x: str = "x", y: str = "y", *, gated: bool = False
+        self, model: bytes | memoryview, x: str = "x", y: str = "y", *, gated: bool = False
     ) -> None:
         """`x` and `y` name the input and the output. A `gated` model, such as a stored expert, is
         run with gates of 1. Raises OnnxRuntimeError."""
@@ -53,6 +64,38 @@ class CpuSession:
         run = function("coeld_session_run", "i", "ppiipi")
         _check(run(self.address, x.ctypes.data, *x.shape, y.ctypes.data, columns))
         return y
+
+
+class IntegerProduct:
+    """Holds a matrix whose levels are in a session (operators/integer_experts.h)."""
+
+    def __init__(self, session: CpuSession, k: int, scales: Rows, bias: Rows | None = None) -> None:
+        """The session multiplies rows of `k` bytes. Each output has a scale and perhaps a bias."""
+        self._held = session, scales, bias
+        addresses = (None if each is None else each.ctypes.data for each in (scales, bias))
+        self.struct = _IntegerMatrix(session.address, len(scales), k, *addresses)
+
+    def run(self, x: Rows) -> Rows:
+        """Round the rows and multiply them. Raises OnnxRuntimeError."""
+        x = np.ascontiguousarray(x, np.float32)
+        assert x.shape[1] == self.struct.k
+        y = np.empty((len(x), self.struct.n), np.float32)
+        run = function("coeld_integer_product", "i", "ppip")
+        _check(run(ctypes.addressof(self.struct), x.ctypes.data, len(x), y.ctypes.data))
+        return y
+
+
+class IntegerExpert:
+    """Holds the two products of an expert. The operators take it in place of a session."""
+
+    def __init__(self, first: IntegerProduct, last: IntegerProduct) -> None:
+        self.products = first, last
+        self._matrices = (_IntegerMatrix * 2)(first.struct, last.struct)
+        self._struct = _Session(matrices=ctypes.addressof(self._matrices))
+        self.address = ctypes.addressof(self._struct)
+
+
+ExpertSession = CpuSession | IntegerExpert
 
 
 def library_path() -> Path:

@@ -1,8 +1,8 @@
 /* The experts of a layer: which rows ask which, who computes them, and their neurons. */
 #include "gpu.h"
+#include "integer_experts.h"
 #include "pool.h"
 #include "../allreduce/step.h"
-#include "../support/onnxruntime.h"
 
 enum {
     BLOCK_MAX = 128,  /* neurons: a multiple of every block of the last matrix */
@@ -35,6 +35,7 @@ typedef struct {
     int64_t forms; /* of the first matrices so far, and the stream's rows as each wants them */
     Matrix form[FORMS_MAX];
     Rows rounded[FORMS_MAX];
+    WholeRows *whole; /* the stream's rows, once an expert of integer products has asked for them */
 } Experts;
 
 /* The first weights of a task; none after the last one. */
@@ -114,10 +115,17 @@ static void run_session(void *data, size_t task)
     const int64_t rows = fewer(term->count - first, SESSION_ROWS), hidden = runs->stream->hidden;
     if (session == NULL || rows <= 0)
         return;
+    float *y = (float *)term->inner.x + first * hidden;
+    if (session->matrices != NULL) {
+        if (!coeld_integer_expert(runs->job->team->with, session->matrices, runs->job->shape->activation,
+                                  runs->job->whole, term->which + first, rows, y))
+            runs->failed = 1;
+        return;
+    }
     float *x = malloc((size_t)(rows * hidden) * sizeof *x);
     for (int64_t i = 0; x != NULL && i < rows; i++)
         memcpy(x + i * hidden, runs->stream->x + term->which[first + i] * hidden, (size_t)hidden * sizeof *x);
-    if (x == NULL || !coeld_session_run(session, x, rows, hidden, (float *)term->inner.x + first * hidden, hidden))
+    if (x == NULL || !coeld_session_run(session, x, rows, hidden, y, hidden))
         runs->failed = 1;
     free(x);
 }
@@ -131,6 +139,9 @@ static int run_sessions(Experts *job, const Stream *stream)
         if (job->asked[e].session == NULL)
             continue;
         if (!rows_new(&term->inner, &(Matrix){.bits = 32}, stream->hidden, term->count))
+            return 0;
+        if (job->asked[e].session->matrices != NULL && job->whole == NULL &&
+            (job->whole = coeld_whole_rows(job->team, stream->x, stream->rows, stream->hidden)) == NULL)
             return 0;
         for (int64_t i = 0; i < term->count; i++)
             coeld_count_row(stream, term->which[i], COUNT_ONNXRUNTIME, 1);
@@ -393,6 +404,7 @@ static int add_experts(const Team *team, const ExpertShape *shape, const Part *e
     const int done = compute_waves(&job, listed, experts, stream, asking, working);
     for (int64_t i = 0; i < job.forms; i++)
         rows_free(&job.rounded[i]);
+    free(job.whole);
     scratch_free(listed);
     return done;
 }

@@ -45,6 +45,8 @@ enum {
     ORT_LOGGING_LEVEL_ERROR = 3,
     ORT_DISABLE_ALL = 0,
     ONNX_TENSOR_ELEMENT_DATA_TYPE_FLOAT = 1,
+    ONNX_TENSOR_ELEMENT_DATA_TYPE_UINT8 = 2,
+    ONNX_TENSOR_ELEMENT_DATA_TYPE_INT32 = 6,
     OrtDeviceAllocator = 0,
     OrtMemTypeDefault = 0
 };
@@ -83,11 +85,27 @@ int64_t coeld_session_open(Session *session, const void *model, int64_t bytes)
 
 void coeld_session_close(void *handle) { api->ReleaseSession(handle); }
 
-static int wrap(const float *data, int64_t rows, int64_t columns, void **value)
+static int wrap_as(int type, const void *data, int64_t rows, int64_t columns, void **value)
 {
     const int64_t shape[] = {rows, columns};
-    return ok(api->CreateTensorWithDataAsOrtValue(memory_info, data, (size_t)(rows * columns) * sizeof *data, shape, 2,
-                                                  ONNX_TENSOR_ELEMENT_DATA_TYPE_FLOAT, value));
+    const size_t bytes = (size_t)(rows * columns) * (type == ONNX_TENSOR_ELEMENT_DATA_TYPE_UINT8 ? 1 : 4);
+    return ok(api->CreateTensorWithDataAsOrtValue(memory_info, data, bytes, shape, 2, type, value));
+}
+
+static int wrap(const float *data, int64_t rows, int64_t columns, void **value)
+{
+    return wrap_as(ONNX_TENSOR_ELEMENT_DATA_TYPE_FLOAT, data, rows, columns, value);
+}
+
+int coeld_session_multiply(const Session *session, const uint8_t *x, int64_t rows, int64_t k, int32_t *y, int64_t n)
+{
+    void *input = NULL, *output = NULL;
+    const int done = wrap_as(ONNX_TENSOR_ELEMENT_DATA_TYPE_UINT8, x, rows, k, &input) &&
+                     wrap_as(ONNX_TENSOR_ELEMENT_DATA_TYPE_INT32, y, rows, n, &output) &&
+                     ok(api->Run(session->handle, NULL, &session->input, &input, 1, &session->output, 1, &output));
+    api->ReleaseValue(input);
+    api->ReleaseValue(output);
+    return done;
 }
 
 int64_t coeld_session_run(const Session *session, const float *x, int64_t rows, int64_t k, float *y, int64_t n)
