@@ -14,7 +14,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
 from itertools import product
 from typing import Any, Final
 
@@ -77,6 +76,8 @@ SHAPE: Final = Shape(
     rope=Rope(()),
     attention_scale=1 / 8,
 )
+DENSE_WEIGHTS: Final = SHAPE.vocab * WIDTH
+LAYER_WEIGHTS: Final = SHAPE.experts * 3 * SHAPE.expert_width * WIDTH
 
 Levels = NDArray[np.uint8]
 
@@ -93,13 +94,19 @@ REST_S: Final = 0.01
 def measure(clock_mhz: int = 0, limit_s: float = LIMIT_S, backend: Backend = "native") -> Kernels:
     """Time experts and dense matrices with one row, then with many, and the rest while there is
     time."""
-    levels = cache(_levels)  # experts and dense matrices read the same memory
+    timings = _timings(limit_s, backend)  # their weights are freed before the rest is measured
+    formats = {fmt: _tiled_speed(fmt) for fmt in FORMATS if len(timings["dense"]) > 1}
+    return Kernels(timings, clock_mhz, cut_us(), backend=backend, formats=formats)
+
+
+def _timings(limit_s: float, backend: Backend) -> dict[Kind, tuple[Timing, ...]]:
+    levels = _levels()  # experts and dense matrices read the same memory
     made: dict[Kind, Callable[[int], Timing]] = {"dense": _dense(levels)}
     if backend == "onnxruntime":
         with suppress(OnnxRuntimeError):  # then a model's experts stay native, too
-            made["experts"] = _experts(lambda copy: [*map(_as_session, _layer(levels(copy)))])
+            made["experts"] = _experts(levels, _as_session)
     if "experts" not in made:
-        made["experts"] = _experts(lambda copy: _layer(levels(copy)))
+        made["experts"] = _experts(levels)
     found: dict[Kind, list[Timing]] = {kind: [] for kind in KINDS}
     until = time.monotonic() + limit_s
     one, *_, many = ROWS
@@ -113,17 +120,20 @@ def measure(clock_mhz: int = 0, limit_s: float = LIMIT_S, backend: Backend = "na
         if kind not in made:
             made[kind] = MAKERS[kind]()
         found[kind].append(made[kind](rows))
-    timings = {kind: tuple(sorted(ran, key=lambda t: t.rows)) for kind, ran in found.items()}
-    formats = {fmt: _tiled_speed(fmt) for fmt in FORMATS if len(found["dense"]) > 1}
-    return Kernels(timings, clock_mhz, cut_us(), backend=backend, formats=formats)
+    return {kind: tuple(sorted(ran, key=lambda t: t.rows)) for kind, ran in found.items()}
 
 
 # ---- the kernels ----------------------------------------------------------------------------
 
 
-def _levels(_copy: int = 0) -> Levels:
-    """Make the levels of the dense matrix, which also suffice for a layer of experts."""
-    return np.full(SHAPE.vocab * WIDTH, 129, np.uint8)
+def _levels() -> Levels:
+    """Make the levels of all copies of the dense matrix. One suffices for a layer of experts."""
+    return np.full(copies_of(DENSE_WEIGHTS) * DENSE_WEIGHTS, 129, np.uint8)
+
+
+def _copies(levels: Levels, weights: int) -> Levels:
+    """Return as many rows of `weights` levels as there are."""
+    return levels[: len(levels) // weights * weights].reshape(-1, weights)
 
 
 def _scales(n: int, k: int) -> NDArray[np.float32]:
@@ -135,9 +145,9 @@ def _matrix(name: str, n: int, k: int) -> dict[str, NDArray[Any]]:
     return {f"{name}.w": np.full((n, k), 129, np.uint8), f"{name}.s": _scales(n, k)}
 
 
-def _layer(levels: Levels | None = None) -> list[Weights]:
+def _layer(levels: Levels) -> list[Weights]:
     """Make the experts of one layer of SHAPE, from consecutive parts of `levels`."""
-    unused, experts = _levels() if levels is None else levels, []
+    unused, experts = levels, []
     for _ in range(SHAPE.experts):
         tensors: dict[str, NDArray[Any]] = {}
         for name, n, k in expert_matrices(SHAPE):
@@ -172,13 +182,13 @@ def copies_of(size_bytes: int) -> int:
     return max(1, min(wanted, room_bytes // size_bytes))
 
 
-def _dense(levels: Callable[[int], Levels]) -> Callable[[int], Timing]:
-    def make(copy: int) -> Weights:
-        w = levels(copy).reshape(SHAPE.vocab, -1, FORM.block)
+def _dense(levels: Levels) -> Callable[[int], Timing]:
+    def make(copy: Levels) -> Weights:
+        w = copy.reshape(SHAPE.vocab, -1, FORM.block)
         return Weights.made({"m.w": w, "m.s": _scales(SHAPE.vocab, WIDTH)})
 
-    size = tensor_bytes((first := make(0)).ref)
-    copies = [first, *map(make, range(1, copies_of(size)))]
+    copies = [*map(make, _copies(levels, DENSE_WEIGHTS))]
+    size = tensor_bytes(copies[0].ref)
     graphs = [linear_graph(each, "m", SHAPE.vocab, WIDTH) for each in copies]
 
     def run(rows: int) -> Timing:
@@ -197,11 +207,13 @@ def _tiled_speed(fmt: str) -> int:
     return max(1, FORMAT_ROWS * x.size // _median_us(lambda turn: graph.run(x)))
 
 
-def _experts(make: Callable[[int], list[Weights]]) -> Callable[[int], Timing]:
+def _experts(
+    levels: Levels, prepare: Callable[[Weights], Weights] = lambda expert: expert
+) -> Callable[[int], Timing]:
     """Time a layer of experts as coeld.engine.model.experts runs it. Runs take the layers and
     their experts in turn, so that none finds its weights in a cache."""
-    size = tensor_bytes((first_layer := make(0))[0].ref)
-    copies = [first_layer, *map(make, range(1, copies_of(size * SHAPE.experts)))]
+    copies = [[*map(prepare, _layer(each))] for each in _copies(levels, LAYER_WEIGHTS)]
+    size = tensor_bytes(copies[0][0].ref)
     layers = [some_experts(SHAPE, each) for each in copies]
 
     def run(rows: int) -> Timing:
@@ -258,8 +270,8 @@ def _attention() -> Callable[[int], Timing]:
 
 
 MAKERS: Final[dict[Kind, Callable[[], Callable[[int], Timing]]]] = {
-    "dense": lambda: _dense(_levels),
-    "experts": lambda: _experts(lambda _copy: _layer()),
+    "dense": lambda: _dense(_levels()),
+    "experts": lambda: _experts(_levels()),
     "attention": _attention,
 }
 
