@@ -23,6 +23,7 @@ BENCHMARKS = {
     "distributed.forwarding": "what running each request on the best member gains (root)",
     "distributed.busy": "what other programs on one device cost, and a slow core (root)",
     "distributed.pruning": "prefill speed against KL divergence with pruning by depth (root)",
+    "distributed.paper": "the paper's quantities for Granite on one to three devices (root)",
     "distributed.footprint": "the memory, processor time and traffic of an idle device (root)",
     "distributed.lab_calibration": "checks the lab's links, disks and time dilation (root)",
     "faults.spilling": "what KV copies on disk cost, and the pause beside the plan's (root)",

@@ -36,7 +36,7 @@ import psutil
 from benchmarks.distributed.swarm import TEXT, request_for, resolve
 from coeld.host.daemon_client import post_json
 from coeld.store.store import Store, default_store
-from coeld.ui.bench_swarm import split_s
+from coeld.ui.swarm_report.answers import split_s
 from lab.daemons import driver
 
 HERE = Path(__file__).parent

@@ -41,7 +41,7 @@ from coeld.planning.fleet import swarm_machines
 from coeld.planning.forecast import Workload, forecast
 from coeld.sizing.facts import ModelDemand
 from coeld.store.store import Store, default_store
-from coeld.ui.bench_swarm import split_s
+from coeld.ui.swarm_report.answers import split_s
 from coeld.wire.status import DaemonStatus
 from lab.daemons import driver
 from lab.daemons.lab_swarm import Checkout, LabDevice, devices_of

@@ -12,7 +12,7 @@ from statistics import median
 from benchmarks.distributed.pinned import pinned_swarm
 from benchmarks.distributed.swarm import TEXT, budget_mb, request_for
 from benchmarks.peer import files
-from coeld.ui.bench_swarm import split_s
+from coeld.ui.swarm_report.answers import split_s
 from lab.daemons.driver import print_now
 from lab.daemons.group import Chat
 

@@ -45,7 +45,7 @@ from coeld.planning.shape import parse_shape
 from coeld.planning.toml_file import shipped
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store
-from coeld.ui.bench_swarm import split_s
+from coeld.ui.swarm_report.answers import split_s
 from lab.daemons import driver
 from lab.daemons.agents import Section
 from lab.daemons.lab_swarm import LabDevice, drain, group_size, swarm_in_lab

@@ -19,6 +19,7 @@ from typing import Final
 import uvloop
 
 from coeld import __version__
+from coeld.agent.api.bench import Bench
 from coeld.agent.api.coordinating import Coordinating
 from coeld.agent.api.monitoring import watching
 from coeld.agent.api.monitoring.home_assistant import PUBLISH_S as HOME_S
@@ -252,6 +253,7 @@ def _http_api(parts: Parts, reporter: StatusReporter) -> HttpApi:
         keys,
     )
     parts.weights.server.app.router.routes.append(responses.for_devices)
+    bench = Bench(parts.models, parts.queue, parts.node, parts.reach.peer, reporter.facts)
     api = HttpApi(
         parts.models,
         parts.queue,
@@ -262,10 +264,10 @@ def _http_api(parts: Parts, reporter: StatusReporter) -> HttpApi:
         parts.accounts,
         responses,
         lambda: map(api_url, parts.node.view.devices.present),
-        [*members.routes, *pausing.routes(device.pause), *watched],
+        [*members.routes, *pausing.routes(device.pause), *watched, *bench.routes],
     )
     coordinating = Coordinating(parts.forwarder, parts.engine, parts.node)
-    for_devices = parts.table_route, *coordinating.routes
+    for_devices = parts.table_route, bench.for_devices, *coordinating.routes
     parts.weights.server.app.router.routes.extend(for_devices)
     return api
 

@@ -17,8 +17,10 @@ from coeld.agent.catalogue.target_choice import fallback_status
 from coeld.agent.engine_link.model_client import ModelClient
 from coeld.agent.support.time_left import TimeLeft
 from coeld.diagnosis.devices import describe_devices, incompatible
+from coeld.diagnosis.system_facts import system_facts
 from coeld.diagnosis.verdict import decide
 from coeld.swarm.node_status import describe, token_time
+from coeld.wire.bench import DeviceFacts
 from coeld.wire.ipc.kernels import KernelTable
 from coeld.wire.ipc.stats import EngineStats, RequestCounts
 from coeld.wire.status import (
@@ -87,6 +89,22 @@ class StatusReporter:
             parts.mdns.observe(verdict.state, status.network, bool(incompatible(status)))
         status.verdict = verdict
         return status
+
+    async def facts(self, model: str) -> DeviceFacts:
+        """Describe this device for `coeld bench --swarm`, with the back end of this model."""
+        parts, system = self._parts, await asyncio.to_thread(system_facts)
+        sensors, stats = parts.device.sensors.status(), await parts.engine.stats()
+        return DeviceFacts(
+            **system,
+            memory_bytes=sensors.memory.total_bytes,
+            heat=sensors.heat,
+            backend=(parts.models.client(model) or parts.models.shown).backend,
+            kernels=parts.engine.kernels.name if parts.engine.kernels else "",
+            threads=parts.engine.speeds.threads,
+            kl_budget=parts.config.engine.kl_budget,
+            weights_bytes=stats.weights_bytes if stats else 0,
+            open_models=sum(slot.model is not None for slot in parts.engine.slots),
+        )
 
     def _fallbacks(self) -> list[FallbackStatus]:
         parts = self._parts

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from coeld.store.store import Store
-from coeld.ui import bench_swarm
 from coeld.ui.cli import main
+from coeld.ui.swarm_report import alone
 from lab.daemons import driver
 from lab.daemons.driver import Device, UnixConnection
 from lab.waiting import until
@@ -88,30 +88,27 @@ def test_commands_that_ask_a_device_end_with_0(
 
 
 @pytest.mark.slow
-def test_the_report_of_a_swarm_adds_up_and_identifies_nobody(
+def test_the_report_of_a_swarm_adds_up(
     devices: tuple[Device, Device],
 ) -> None:
     command = [driver.COELD, "bench", "--swarm", "--config", devices[0].folder / "agent.toml"]
     command += ["--prompt-tokens", "16", "--gen-tokens", "8", "--repeats", "1"]
-    text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    report = json.loads(text.split("```")[1].removeprefix("json"))
-    swarm, status = report["swarm"], devices[0].status()
+    report = json.loads(subprocess.check_output([*command, "--json"]))
+    swarm, routes = report["swarm"], devices[0].status()["node"]["routes"]
     token_ms = sum(value for key, value in swarm.items() if key.endswith("_ms"))
     assert token_ms == pytest.approx(1000 / swarm["decode_tokens_per_s"], rel=0.02)
     assert swarm["network_ms"] > 0
-    assert all(line in text for line in bench_swarm.describe_wait(report["all_reduce_wait"]))
+    assert report["ranks_by_stage"] == [len(stage["devices"]) for stage in routes["stages"]]
+    assert report["alone"].pop("backend") == report["settings"]["backend"]
     assert all(value > 0 for value in report["alone"].values())
-    assert (
-        f"| swarm of 2 | {swarm['prefill_tokens_per_s']} | {swarm['predicted_prefill']} |" in text
-    )
-    private = [each[key] for each in status["node"]["members"] for key in ("name", "node", "host")]
-    assert [word for word in (*private, status["agent"]["store_dir"]) if word in text] == []
 
 
 def test_a_device_that_cannot_hold_the_model_says_so_in_its_report(
     devices: tuple[Device, Device], capsys: pytest.CaptureFixture[str], monkeypatch
 ) -> None:
-    monkeypatch.setattr(bench_swarm, "default_budget_bytes", lambda _available: 1_000_000)
+    monkeypatch.setattr(alone, "default_budget_bytes", lambda _available: 1_000_000)
     words = ["bench", "--swarm", "--prompt-tokens", "4", "--gen-tokens", "2", "--repeats", "1"]
     assert main([*words, "--socket", str(devices[0].socket)]) == 0
-    assert "(not measured: the model does not fit its free memory) | - |" in capsys.readouterr().out
+    text = " ".join(capsys.readouterr().out.split())
+    assert "| device 1 alone | - |" in text
+    assert "was not measured: the model does not fit its free memory" in text

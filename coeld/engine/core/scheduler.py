@@ -30,6 +30,7 @@ from coeld.engine.core.batching import (
 )
 from coeld.engine.core.boundary import RequestBoundary
 from coeld.engine.core.drafter import Drafter, with_history
+from coeld.engine.core.drill import drill_refused, follow_drill
 from coeld.engine.core.ngram_prefetch import RowPrefetcher
 from coeld.engine.core.opener import Opener
 from coeld.engine.core.pass_times import PassTimes
@@ -49,6 +50,7 @@ from coeld.errors import (
     Overflowed,
     PeerBusy,
     PeerError,
+    PeerRefused,
 )
 from coeld.sizing.facts import BATCH_TOKENS_MAX, CHUNK_TOKENS
 from coeld.wire.fair_queue import FairQueue
@@ -146,6 +148,13 @@ class Scheduler:
         if why := self.router.own_wrong_result():
             self._fail(wrong_result(why), lambda request: not request.is_test)
         self._follow_deaths()
+        for request in [each for each in self.active if each.drill]:
+            before = self.router.left_out
+            error = follow_drill(request, len(self.active), self._local, self.router)
+            if self.router.left_out != before:
+                self._close(abort=True)
+            if error:
+                self._end(request, error)
         try:
             if self.active:
                 self._step(version)
@@ -375,6 +384,8 @@ class Scheduler:
         if request.tag & PRIVATE and self.latest[0] is request.keys:
             self.latest = [], 0
         self._recovery.forget(request)
+        if request.drill:
+            self.router.left_out = None
         self._fitting += 1
         if isinstance(outcome, CoeldError):
             request.listener.failed(request, outcome)
@@ -389,7 +400,8 @@ class Scheduler:
         """Return the best route. It is cached, because every token needs it."""
         held = self._local.experts.held
         self.router.is_testing = any(request.is_test for request in self.active)
-        devices = self.router.avoided, self.router.needed, self.router.is_testing
+        router = self.router
+        devices = router.avoided, router.needed, router.is_testing, router.left_out
         inputs = self._board.version, held.bits, held.requantized, held.cold, devices
         route = self._cached_route
         if route is None or inputs != self._route_inputs:
@@ -460,6 +472,9 @@ class Scheduler:
         self._close(abort=True)
         if nan:
             self._end(*nan)
+            return
+        if isinstance(error, PeerRefused) and any(request.drill for request in self.active):
+            self._fail(drill_refused(error), lambda request: request.drill is not None)
             return
         if isinstance(error, PeerBusy):
             self._local.activity.postpone()  # the next turn cancels the optional request

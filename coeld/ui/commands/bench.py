@@ -1,10 +1,12 @@
-"""`coeld bench` measures in this process how fast one device runs a model."""
+"""`coeld bench` measures how fast one device runs a model in this process, or the running swarm."""
 
 import argparse
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import asdict
-from typing import TYPE_CHECKING, get_args
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, get_args
 
 from msgspec import to_builtins
 
@@ -20,18 +22,38 @@ from coeld.units import size_text
 if TYPE_CHECKING:
     from coeld.engine.serving.bench.measure import Speed
 
+REPORT_TOKENS: Final = 512
+"""Pruning spares the beginning and the end of a prompt, so a short one would show little of it."""
+
+
+class _Default(int):
+    """Tells an option's default from the same number on the command line."""
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = "Measure this device alone, or the running swarm."
     parser.add_argument("model", nargs="?", help="an installed model; optional with --swarm")
     parser.add_argument("--swarm", action="store_true", help="measure the running swarm")
+    parser.add_argument(
+        "--report",
+        type=Path,
+        metavar="FILE",
+        help="with --swarm, also measure pruning and the loss of a member, and write a report to "
+        "publish: FILE.md and FILE.json",
+    )
+    parser.add_argument(
+        "--kl-budget",
+        type=_kl_budget,
+        metavar="NATS",
+        help="the budget of the report's pruned prompts (default: as configured, or 0.03)",
+    )
     add_socket_options(parser)
     parser.add_argument(
         "--prompt-tokens",
         type=integer_in_range(),
-        default=128,
+        default=_Default(128),
         metavar="N",
-        help="length of the prompt (default: %(default)s)",
+        help=f"length of the prompt (default: %(default)s; {REPORT_TOKENS} with --report)",
     )
     parser.add_argument(
         "--gen-tokens",
@@ -73,7 +95,22 @@ def _share(text: str) -> int:
     return int(count)
 
 
+def _kl_budget(text: str) -> float:
+    with suppress(ValueError):
+        if 0 < float(text) <= 1:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"{text!r}: must be above 0 and at most 1, such as 0.03")
+
+
 def run(arguments: argparse.Namespace) -> None:
+    if arguments.report and not arguments.swarm:
+        arguments.wrong("--report needs --swarm")
+    if arguments.kl_budget and not arguments.report:
+        arguments.wrong("--kl-budget needs --swarm and --report")
+    if isinstance(arguments.prompt_tokens, _Default):
+        arguments.prompt_tokens = (
+            REPORT_TOKENS if arguments.report else int(arguments.prompt_tokens)
+        )
     if arguments.swarm:
         if (
             arguments.gpu

@@ -101,6 +101,8 @@ def manage_swarm(client: RecordingClient, other: RecordingClient) -> None:
     _wait_until_united(first, second)
     _watch(client)
     client.post("/links/accept", {})
+    client.send("GET /bench", None, "state")
+    client.post("/bench", {"model": "tiny", "prompt": [5, 6, 7], "tokens": 2}, "state")
     client.post("/copies", {"model": "tiny"})
     other.post("/leave", {})
     second.wait(lambda status: not _is_encrypted(status))

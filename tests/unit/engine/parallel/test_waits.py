@@ -4,13 +4,12 @@ from itertools import cycle, islice
 from random import Random
 
 import pytest
-from msgspec import to_builtins
 
 from coeld.engine.model.native import set_threads
 from coeld.engine.parallel import waits
 from coeld.engine.parallel.mesh import Mesh
 from coeld.engine.parallel.waits import SLEEP, WAITS, PassTime, TrialSchedule, WaitTuner
-from coeld.ui.bench_swarm import describe_wait
+from coeld.ui.swarm_report.markdown import describe_wait
 from lab.engines.span_devices import HIGH, LOTS, LOW, A, B, C, D, gathered
 from lab.sizes import sized
 
@@ -102,7 +101,7 @@ def test_all_ranks_take_part_in_trials_unless_they_have_a_quota(
         assert {*used[number]} == ({WAITS[SLEEP]} if quota else {*WAITS})
         stats = rank.model.local.waits.stats()
         assert (stats.has_cpu_quota, stats.rounds > 0) == (bool(quota), not quota)
-        assert ("CPU quota" if quota else "spinning ×") in describe_wait(to_builtins(stats))[-1]
+        assert ("CPU quota" if quota else "spinning ×") in describe_wait(stats)[-1]
     assert used[0][1:16] == used[1][1:16]
 
 
