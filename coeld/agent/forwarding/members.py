@@ -30,7 +30,7 @@ KEPT_MAX: Final = 8
 HANDSHAKES_MAX: Final = 8
 """A member takes more connections at once for a flood; see coeld.trust.listener."""
 UNMERGED_STREAMS_MAX: Final = 2
-"""While this device relays more answers than this, a client's chunk may have several tokens."""
+"""While this device has more answers than this, a client's chunk may have several tokens."""
 OVERDUE_SHARE: Final = 0.35
 """After this share of the deadline, a beat is missing."""
 STUCK_DEADLINES: Final = 10
@@ -66,7 +66,7 @@ class MemberCalls:
         self._node, self._peer, self._doubt = node, peer, doubt
         self._health = health
         self._tasks: asyncio.TaskGroup | None = None
-        self._deliveries = self._streams = 0
+        self._deliveries = 0
         self._kept: dict[HttpConnection, tuple[NodeId, float]] = {}
         """Maps the idle connections to their members, and to the time of their last use."""
         self._handshakes = defaultdict[NodeId, asyncio.Semaphore](
@@ -111,11 +111,7 @@ class MemberCalls:
         """Send a request, and yield its events. Closing cancels it. Raises PeerError, and the
         error that the member sends."""
         received, last = bytearray(), None
-        with (
-            self._counted_stream(),
-            self._noting_failure(member.node),
-            self._connection(member.node) as connection,
-        ):
+        with self._noting_failure(member.node), self._connection(member.node) as connection:
             await self._in_time(member, self._begin(member.node, connection, path, body))
             del body
             while data := await self._next_bytes(member, connection):
@@ -173,13 +169,10 @@ class MemberCalls:
             target = f"{self._target(path)}&{protocol.STREAMS}={self._streams}"
             await connection.stream(target, body)
 
-    @contextlib.contextmanager
-    def _counted_stream(self) -> Iterator[None]:
-        self._streams += 1
-        try:
-            yield
-        finally:
-            self._streams -= 1
+    @property
+    def _streams(self) -> int:
+        """Count this device's answers, also those of a burst that have no coordinator yet."""
+        return sum(use.running + use.waiting for use in self._node.view.models.uses.values())
 
     @contextlib.contextmanager
     def _connection(self, node: NodeId) -> Iterator[HttpConnection]:

@@ -36,7 +36,7 @@ RECALL_PATH: Final = "/recall"
 SENDER: Final = "from"
 DEADLINE: Final = "deadline_ms"
 STREAMS: Final = "streams"
-"""This parameter counts the answers that the entry relays, with the requested one."""
+"""This parameter counts the answers that the entry has to deliver."""
 LENGTH_BYTES: Final = 4
 FRAME_BYTES_MAX: Final = 32 << 20
 """The largest frame has the scores of an echoed prompt, or the vectors of one request."""
