@@ -1,13 +1,13 @@
 """What further devices gain: encrypted swarms in the lab against one device that holds the model.
 
 Each device is about as fast as a Raspberry Pi 5, and each swarm chooses its own layout. Swarm and
-single device answer by turns; gains are medians of these pairs. Predicted gains are those of
-`coeld plan --swarm`, from what the devices have measured of themselves and their links.
+single device answer by turns; gains are medians of these pairs. The auction's cost model
+predicts the layout that runs, from what the devices have measured of themselves and their links.
 The engines have default settings, so ranks also copy their KV caches to their standbys.
 
 With --use, each swarm first answers for that long, so that its devices correct their speeds and
-links. With --leave, one device is then switched off, and a second row compares the new layout with
-the prediction from before it has run.
+links, which takes one to two minutes. With --leave, one device is then switched off, and a second
+row compares the new layout with the prediction from before it has run.
 
 With --against, each swarm answers by turns with one of another installed checkout instead, and the
 table has its speeds over that one's. Every phase is then repeated.
@@ -18,8 +18,7 @@ import json
 import os
 import signal
 import sys
-from contextlib import nullcontext, suppress
-from dataclasses import replace
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from itertools import cycle, groupby
 from pathlib import Path
@@ -27,6 +26,7 @@ from statistics import median
 from typing import NamedTuple
 
 from benchmarks.distributed.conditions import ranks_by_stage
+from benchmarks.distributed.predictions import predicted
 from benchmarks.distributed.swarm import (
     PI_SPEED,
     SPEED_HELP,
@@ -37,9 +37,6 @@ from benchmarks.distributed.swarm import (
     swarm,
     timed,
 )
-from coeld.planning.fleet import swarm_machines
-from coeld.planning.forecast import Workload, forecast
-from coeld.sizing.facts import ModelDemand
 from coeld.store.store import Store, default_store
 from coeld.ui.swarm_report.answers import split_s
 from coeld.wire.status import DaemonStatus
@@ -53,7 +50,7 @@ HALF_QWEN = "qwen3-24-layers"
 DENSE_QWEN = "qwen3-4b-36-layers"
 DECODE_SIZES = 8, 25
 """Tokens of the prompt and of the answer."""
-USE_TOKENS = 128
+USE_TOKENS = 48
 PREFILL_HEADROOM = 1.3
 """Dilation over the devices' total speed: ranks seldom sleep in prefill, so less will do."""
 
@@ -84,10 +81,15 @@ Pairs = dict[str, list[tuple[Account, Account]]]
 """By phase: one device's or the other checkout's, and the swarm's."""
 
 
-def account(device: LabDevice, request: dict) -> Account:
-    lab, tokens = device.lab, request["max_tokens"] - 1
+def dilated_for(device: LabDevice, request: dict) -> AbstractContextManager[None]:
+    lab, is_decode = device.lab, request["max_tokens"] > 1
     speed = sum(machine.speed for machine in lab.machines.values())
-    with lab.dilated(lab.dilation if tokens else max(1, PREFILL_HEADROOM * speed)):
+    return lab.dilated(lab.dilation if is_decode else max(1, PREFILL_HEADROOM * speed))
+
+
+def account(device: LabDevice, request: dict) -> Account:
+    tokens = request["max_tokens"] - 1
+    with dilated_for(device, request):
         parts_s = split_s(timed(device, request), "decode" if tokens else "prefill")
     return {name: 1000 * s / (tokens or len(request["prompt"])) for name, s in parts_s.items()}
 
@@ -108,7 +110,10 @@ def use(device: LabDevice, requests: dict[str, dict], for_s: float) -> None:
     longer = requests | {"decode": requests["decode"] | {"max_tokens": USE_TOKENS}}
     turns, end_s = cycle(longer.values()), device.now() + for_s
     while device.now() < end_s:
-        complete(device, next(turns))
+        with dilated_for(device, request := next(turns)):
+            complete(device, request)
+    for each in device.status()["node"]["members"] if for_s else ():
+        print(f"{each['name']}: {each['delivered']}, links {each['links']}", file=sys.stderr)
 
 
 def switch_one_off(asked: LabDevice) -> None:
@@ -131,18 +136,6 @@ def speeds_and_ratios(both: list[tuple[Account, Account]]) -> tuple[list[float],
     """The swarm's tokens per second in each round, and these over the other's."""
     speeds = [[1000 / sum(each.values()) for each in pair] for pair in both]
     return [ours for _, ours in speeds], [ours / other for other, ours in speeds]
-
-
-def predicted(device: LabDevice, demand: ModelDemand, prompt: int, tokens: int) -> list[float]:
-    """Tokens per second of that device alone with enough memory, and of its swarm."""
-    status = device.status()
-    running = swarm_machines(DaemonStatus.from_json(status))
-    machines = [replace(m, asks=m.node == status["node"]["me"]) for m in running]
-    alone = [
-        replace(m, budget_bytes=2 * demand.bytes_of(demand.all_lots)) for m in machines if m.asks
-    ]
-    plans = (forecast(demand, each, Workload(prompt)) for each in (alone, machines))
-    return [plan.tokens_per_s if tokens > 1 else 1e6 * prompt / plan.prefill_us for plan in plans]
 
 
 def phases(prompts: list[int]) -> dict[str, tuple[int, int]]:
@@ -207,14 +200,14 @@ def run(store: Store, model: str, names: list[str], args: argparse.Namespace) ->
     start = partial(swarm, manifest, requests["decode"], engine={})
 
     def forecasts_of(asked: LabDevice) -> dict[str, list[float]]:
-        sizes = phases(args.prompts).items()
-        return {phase: predicted(asked, manifest.demand(), *each) for phase, each in sizes}
+        status, sizes = DaemonStatus.from_json(asked.status()), phases(args.prompts).items()
+        return {phase: predicted(status, manifest.demand(), *each) for phase, each in sizes}
 
     with nullcontext() if args.against else start([Machine(args.speed)]) as alone:
         for name in names:
             row = ROWS[name]
             machines = [Machine(args.speed * share) for share in row.speeds]
-            start_row = partial(start, machines, row.profile, room=row.room)
+            start_row = partial(start, machines, row.profile, room=row.room, dilation=args.dilation)
             with (
                 nullcontext(alone) if alone else start_row(kind=devices_of(args.against)) as other,
                 start_row() as asked,
@@ -249,6 +242,7 @@ def main() -> int:
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--prompts", nargs="*", type=int, default=[512, 2048], metavar="TOKENS")
     parser.add_argument("--use", type=float, default=0, metavar="SECONDS", help="of lab time")
+    parser.add_argument("--dilation", type=float, default=0, help="default: twice the total speed")
     parser.add_argument("--leave", action="store_true", help="then switch one device off")
     parser.add_argument("--json", type=Path, help="write all accounts")
     either = parser.add_mutually_exclusive_group()
