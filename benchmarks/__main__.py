@@ -37,6 +37,7 @@ BENCHMARKS = {
     "simulated.market": "the auction's outcome against the exact optimum",
     "simulated.hidden_truth": "layouts when devices and links differ from their offers",
     "simulated.settling": "how a simulated swarm settles after each kind of event",
+    "simulated.week": "the weights that 16 boards read in a week of users, reboots and a power cut",
 }
 """Maps each module to what it measures. The last part of a module's name is the benchmark's."""
 MODULES = {module.rpartition(".")[2]: module for module in BENCHMARKS}

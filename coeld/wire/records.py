@@ -126,8 +126,8 @@ class ModelRecord(Struct, frozen=True, array_like=True):
 
     A new field goes last, with a default and bounds, and needs no new protocol version. Set it with
     `Slot.advertise`; `Slot.close` resets all that it does not list. If a decision depends on the
-    field, list it in `market` or `supply` below: other devices decide again only when one of those
-    changes. The planner and the price see what `fleet_of` copies.
+    field, list it in `market`, `supply` or `demand` below: other devices decide again only when one
+    of those changes. The planner and the price see what `fleet_of` copies.
     """
 
     hash: Model | None = None

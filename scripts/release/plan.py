@@ -67,6 +67,12 @@ PACKAGE = script("package", "scripts/package", 40, packages=ARM)
 IMAGE = Step("image", "scripts/image", 40, packages=CONTAINERS, root=True)
 SOAK = script("soak", "scripts/soak" + sized(" --minutes 45", ""), 80, inputs=FAULTS, root=True)
 COMPUTE = suite("compute", "tests/native tests/sim", 90, prefix=YIELDING, packages=KERNEL_TOOLS)
+WEEK = script(
+    "week",
+    f"{YIELDING}.venv/bin/python -m benchmarks week --days {sized(4, 7)}",
+    60,
+    inputs=("benchmarks/__main__.py", "benchmarks/simulated/week.py"),
+)
 TESTS = suite(
     "tests",
     " ".join([workers(sized(0, 2)), *(f"--ignore=tests/{folder}" for folder in OWN_STEPS)]),
@@ -120,7 +126,7 @@ PHASES = [
     [[INSTALL], [IMAGE]],
     [[PACKAGE], [OFFLINE, ONNXRUNTIME]],
     [[IDLE, REHEARSAL]],
-    [[TIMING, FAULT_TABLE, HOMES], [COMPUTE]],
+    [[TIMING, FAULT_TABLE, HOMES], [COMPUTE, WEEK]],
     [[ARM_BOARD, API], [PARITY, TESTS]],
     [[SOAK], [NETLAB, DEPLOY], [SWARMS], [INSTALLED]],
 ]
