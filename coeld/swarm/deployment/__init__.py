@@ -7,6 +7,7 @@ Read the modules in this order:
 - `planner` searches the `structures` for one device's bid; `outlines` and `partition` cut the model
   to fit.
 - `price` ranks the candidates by the times of `cost`, with `network_cost` and `balance`.
+- `mending` lists the repairs of the layout in use, and `moves` prices the change to any other.
 - `standby` and `context` complete the chosen layout.
 - `slow_holders` and `bursts` adapt it between rounds, and `chunks` sizes its pipeline's batches.
 """

@@ -27,6 +27,8 @@ import dataclasses
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import reduce
+from operator import or_
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -290,12 +292,13 @@ class Auction:
         self._bid_generation = generation
         fleet = fleet_of(swarm.demand, offers, swarm.workload)
         planned = frozenset(each.origin for each in self._planned_offers(swarm, offers))
-        fleet = dataclasses.replace(fleet, released=planned.difference(fleet.devices))
+        released = planned.difference(fleet.devices)
+        fleet = dataclasses.replace(fleet, released=released, loaded_percent=_loaded_percent(swarm))
         takes_part = swarm.me.origin in fleet.devices
         if fleet == self._unplannable:
             layout = None
         elif takes_part or _missing_bytes(swarm, offers) > 1:
-            layout = plan(fleet, swarm.me.origin, self.winner)
+            layout = plan(fleet, swarm.me.origin, self._present(generation))
         else:
             return None
         if layout is None:
@@ -317,6 +320,12 @@ class Auction:
         if self.best is None or self.best.workload.users == swarm.workload.users:
             return offers
         return self._offers(swarm, self.best.workload.users)
+
+    def _present(self, generation: int) -> Layout | None:
+        """Return the layout that a bid would replace. A device that has just started has seen no
+        round close yet, and finds it in the records."""
+        earlier = (each for each in self.known if each.generation < generation)
+        return self.winner or max(earlier, key=lambda each: each.bid_order, default=None)
 
     def _is_valid(self, layout: Layout, swarm: Swarm) -> bool:
         """A layout that was adopted stays valid: a budget that shrinks later is a trigger."""
@@ -374,6 +383,11 @@ class Auction:
 def _missing_bytes(swarm: Swarm, offers: Sequence[Offer]) -> int:
     """Return the shortage to report. It is at least 1, because 0 would mean that the model fits."""
     return max(1, swarm.demand.missing_bytes(swarm.room_bytes(r.origin) for r in offers))
+
+
+def _loaded_percent(swarm: Swarm) -> int:
+    served = reduce(or_, map(swarm.serving, swarm.records), 0)
+    return 100 * served.bit_count() // swarm.demand.all_lots.bit_count()
 
 
 def _decode(bid: bytes, swarm: Swarm) -> Layout | None:

@@ -113,6 +113,8 @@ class Fleet:
     workload: WorkloadSummary = DEFAULT_WORKLOAD
     released: frozenset[NodeId] = frozenset()
     """These devices are present, but take no part any more because there are fewer users."""
+    loaded_percent: int = field(default=100, compare=False)
+    """This part of the model is in memory. Weights that are not loaded yet cost nothing to move."""
 
     def admitted(self, coordinator: NodeId, stages: int, requests: int) -> int:
         """Count how many of some requests a device runs at once on a route of so many stages."""

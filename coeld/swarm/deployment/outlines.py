@@ -59,9 +59,7 @@ class LayoutBuilder:
         weights = [{n: float(self.fleet.devices[n].work) ** power for n in g} for g in structure]
         size = offsets[demand.tail.start if demand.tail else -1]
         wanted = self._wanted(size, structure, [sum(w.values()) for w in weights])
-        borders = cut_layers(
-            demand, range(demand.layers), wanted, [*map(self._capacity, structure)]
-        )
+        borders = cut_layers(demand, range(demand.layers), wanted, [*map(self.capacity, structure)])
         if borders is None:
             return None
         return tuple(
@@ -167,10 +165,10 @@ class LayoutBuilder:
 
     def _fitness_for_tail(self, group: Group) -> tuple[bool, int]:
         offsets = self._offsets
-        has_room = self._capacity(group) >= offsets[-1] - offsets[self.demand.last_border]
+        has_room = self.capacity(group) >= offsets[-1] - offsets[self.demand.last_border]
         return has_room, sum(self.fleet.devices[node].work for node in group)
 
-    def _capacity(self, group: Group) -> int:
+    def capacity(self, group: Group) -> int:
         if len(group) == 1:
             return self.limits[group[0]]
         return sum(self._usable(self.limits[node]) for node in group)

@@ -6,13 +6,14 @@ with a larger or a smaller share. Bidders therefore search different neighbourho
 keeps the best of all.
 
 Stages and ranks are priced in the order of the devices' ids, so shares do not depend on the order
-of joining. The best are then reordered so that holders keep as much as possible of what they have.
+of joining. That fresh plan then competes with the layout in use and its repairs (`mending`), and
+each pays for the weights that it moves (`moves`).
 
 Shares follow speed as far as memory allows. A group needs fast, measured links, unless the model
 fits no other way. If it exceeds all memory, the cheaper of offloading and requantizing wins.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from itertools import takewhile
 from typing import Final, NamedTuple
@@ -23,6 +24,8 @@ from coeld.sizing.shares import GROUP_MAX, SHARDS_MAX
 from coeld.swarm.deployment.context import with_context
 from coeld.swarm.deployment.cost import CostModel
 from coeld.swarm.deployment.fleet import Fleet, taking_part, usable_by
+from coeld.swarm.deployment.mending import Mending, orders
+from coeld.swarm.deployment.moves import Moves
 from coeld.swarm.deployment.outlines import (
     LayoutBuilder,
     Outline,
@@ -33,7 +36,7 @@ from coeld.swarm.deployment.outlines import (
 from coeld.swarm.deployment.price import Pricing, Times
 from coeld.swarm.deployment.standby import standby_for
 from coeld.swarm.deployment.structures import Structures
-from coeld.wire.layout import Block, Layout, Participant, Standing, ranks, shares, stages
+from coeld.wire.layout import Block, Layout, Participant, Standing, ranks, stages
 from coeld.wire.workload import DEFAULT_WORKLOAD
 
 LAST_RESORT_SLOWDOWN: Final = 16
@@ -54,8 +57,12 @@ VARIED_BLOCKS_MAX_BESIDE_LONG: Final = 500
 TUNING_STEPS: Final = 6
 TUNING_GAIN_PERCENT: Final = 1
 """Uneven shares must gain this much, so that equal devices get equal ones."""
-STAYING_BONUS_PERCENT: Final = 2
-"""The layout in use gets this discount, since moving weights takes time."""
+REPAIRED_SPEED_PERCENT_MIN: Final = 91
+"""Whatever it saves in moves, a layout must have this part of the fresh plan's speed, so repairs do
+not add up. A round that `drift` opens promises a larger gain, and therefore ends the drift."""
+SURCHARGE_PERCENT_MAX: Final = 8
+"""A bid shows at most this much of the cost of its moves, because its price also serves as the
+prediction of its speed."""
 DECODE_LOSS_PERCENT: Final = 2
 PREFILL_GAIN_PERCENT: Final = 30
 """The default workload is a guess. For it, more devices may lose more than DECODE_LOSS_PERCENT of
@@ -95,7 +102,7 @@ def _bid(
         if fleet.requantizes and fleet.demand.requantized_lot_bytes:
             kinds.append(Overflow.REQUANTIZE)
         found = _cheapest(map(best, kinds))
-    return found and with_context(fleet, _layout(fleet, found, bidder), present)
+    return found and with_context(fleet, _layout(fleet, found, bidder, present), present)
 
 
 def predicted_winner(fleet: Fleet) -> Layout | None:
@@ -133,13 +140,15 @@ def _weighted(fleet: Fleet) -> Fleet:
     return replace(fleet, devices=devices)
 
 
-def _layout(fleet: Fleet, found: LayoutCandidate, bidder: NodeId | None) -> Layout:
+def _layout(
+    fleet: Fleet, found: LayoutCandidate, bidder: NodeId | None, present: Layout | None
+) -> Layout:
     requantized = layer_set(found.requantized, fleet.demand.experts)
     return Layout(
         fleet.demand.experts,
         tuple(Participant(n, d.work, d.standing, d.pace.percent) for n, d in fleet.devices.items()),
         found.blocks,
-        standby_for(fleet, found.blocks, requantized),
+        standby_for(fleet, found.blocks, requantized, present),
         found.replicas,
         found.requantized,
         offloading=found.overflow is Overflow.OFFLOAD,
@@ -179,9 +188,8 @@ class Search:
         if bidder in self._structures.nodes:
             blocks = VARIED_BLOCKS_MAX_BESIDE_LONG if long else VARIED_BLOCKS_MAX
             found = self._varied(tried, promising, bidder, blocks)
-        if found and present:
-            found = self._reordered(found, present)
-        return _cheapest([self._kept(present), found or self._over_slow_links()])
+        found = found or self._over_slow_links()
+        return self._succeeding(present, found) if present else found
 
     def _varied(
         self,
@@ -197,18 +205,39 @@ class Search:
         self._blocks_left = blocks
         return _cheapest(self._tuned(tried[each], bidder) for each in best)
 
-    def _reordered(self, found: LayoutCandidate, present: Layout) -> LayoutCandidate:
-        """Choose the order that moves the fewest lots. Holders may lack the memory to load other
-        lots beside theirs, so answers would wait."""
-        held = shares(present.primary, present.experts)
+    def _succeeding(self, present: Layout, fresh: LayoutCandidate | None) -> LayoutCandidate | None:
+        """Return the cheapest of the present layout, its repairs and the fresh plan, at a price
+        that includes the weights that it moves."""
+        moves = Moves(self._fleet, present)
+        mending = Mending(self._builder, self._structures, present)
+        repairs = [*filter(None, map(self._outlined, mending.outlines()))]
+        near = [self._kept(present), *(each for each in repairs if not self._is_poor_trade(each))]
+        found = [each for each in near if each and self._can_replace(each, fresh)]
+        if fresh:
+            reordered = map(self._builder.blocks, orders(fresh.outline, present.primary))
+            closest = min(filter(None, reordered), key=moves.percent, default=None)
+            found += filter(None, (self._quoted(closest), fresh))
+        if not found:
+            return None
+        best = min(found, key=lambda each: each.price_ns * (100 + moves.percent(each.blocks)))
+        percent = min(moves.percent(best.blocks), SURCHARGE_PERCENT_MAX)
+        return best._replace(price_ns=int(best.price_ns * (100 + percent) // 100))
 
-        def moved(candidate: LayoutCandidate) -> int:
-            now = shares(candidate.blocks, present.experts)
-            return sum((now[node] & ~held[node]).bit_count() for node in now.keys() & held)
+    def _can_replace(self, found: LayoutCandidate, fresh: LayoutCandidate | None) -> bool:
+        """Saving moves is no reason to be much slower, to requantize more layers, to leave more on
+        a paused device, or to keep blocks whose requests would all go to replicas."""
 
-        limit_ns = found.price_ns * (100 + TUNING_GAIN_PERCENT) // 100
-        others = filter(None, map(self._outlined, _orders(found.outline, present.primary)))
-        return min([found, *(each for each in others if each.price_ns <= limit_ns)], key=moved)
+        def last_resort_lots(blocks: Iterable[Block]) -> int:
+            devices = self._fleet.devices
+            return sum(b.size for b in blocks if devices[b.device].standing is Standing.LAST_RESORT)
+
+        if fresh and (
+            100 * fresh.price_ns < REPAIRED_SPEED_PERCENT_MIN * found.price_ns
+            or len(found.requantized) > len(fresh.requantized)
+            or last_resort_lots(found.blocks) > last_resort_lots(fresh.blocks)
+        ):
+            return False
+        return not found.replicas or found.times >= self._pricing.on_blocks(found.blocks, 1)
 
     def _promising(
         self, tried: dict[Structure, LayoutCandidate], structures: Iterable[Structure]
@@ -264,17 +293,13 @@ class Search:
         mostly_whole = self._builder.with_shared_rest(nodes) if self._fleet.pipelines else None
         return _cheapest([self._quoted(mostly_whole), self._balanced((nodes,))])
 
-    def _kept(self, present: Layout | None) -> LayoutCandidate | None:
-        """Price the layout in use with its discount, if it is still possible, and the replicas
-        would not take all its requests."""
-        if present is None or not self._builder.holds(present.primary):
+    def _kept(self, present: Layout) -> LayoutCandidate | None:
+        """Price the layout in use, if it is still possible."""
+        if not self._builder.holds(present.primary):
             return None
         if not self._structures.is_allowed(tuple(tuple(ranks(s)) for s in stages(present.primary))):
             return None
-        found = self._quoted(present.primary)
-        if found is None or found.times < self._pricing.on_blocks(found.blocks, 1):
-            return None
-        return found._replace(price_ns=found.price_ns * (100 - STAYING_BONUS_PERCENT) // 100)
+        return self._quoted(present.primary)
 
     def _outlined(self, outline: Outline | None) -> LayoutCandidate | None:
         self._blocks_left -= sum(len(stage.weights) for stage in outline or ())
@@ -294,25 +319,6 @@ class Search:
                     price, times, len(ranks(blocks)), blocks, layers, replicas, self._overflow
                 )
         return self._priced[blocks]
-
-
-def _orders(outline: Outline, present: Sequence[Block]) -> Iterator[Outline]:
-    """Yield the outline with the holders in their present order, and all new devices between any
-    two of them."""
-    holders = {node: at for at, node in enumerate(ranks(tuple(present)))}
-    has_new = any(node not in holders for part in outline for node in part.weights)
-    for gap in range(len(holders) + 1 if has_new else 1):
-        places = {node: holders.get(node, gap - 0.5) for part in outline for node in part.weights}
-        yield _sorted_outline(outline, places)
-
-
-def _sorted_outline(outline: Outline, places: Mapping[NodeId, float]) -> Outline:
-    """Sort the ranks of each stage by their places, and the stages by their first ranks."""
-    parts = []
-    for part in outline:
-        nodes = sorted(part.weights, key=lambda node: places[node])
-        parts.append(StageOutline(part.layers, {node: part.weights[node] for node in nodes}))
-    return tuple(sorted(parts, key=lambda part: min(places[node] for node in part.weights)))
 
 
 def _other_shares(outline: Outline, node: NodeId) -> Iterator[Outline]:

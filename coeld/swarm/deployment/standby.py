@@ -2,13 +2,16 @@
 
 A block is divided among several devices, so that none needs much spare memory for its weights and
 the copies of its KV cache. The other ranks of a group come first. A device only needs memory for
-the loss of one other, but its store holds all its standby.
+the loss of one other, but its store holds all its standby. Where there is a choice, a device gets
+the part that it holds already, and above all what it has owned: it serves that until the new owner
+has loaded it.
 """
 
 from collections.abc import Mapping, Sequence
-from functools import partial
-from itertools import pairwise
-from typing import Final
+from functools import partial, reduce
+from itertools import chain, pairwise
+from operator import or_
+from typing import Final, NamedTuple
 
 from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand
@@ -22,8 +25,17 @@ STAGES_MAX: Final = 3
 """At most this many stages replace one pipeline stage, since each costs a call."""
 
 
+class Held(NamedTuple):
+    """Describes a device's lots in the present layout."""
+
+    share: LotSet
+    standby: LotSet
+    in_memory: bool
+    """Its standby lots fit beside its next share."""
+
+
 def standby_for(
-    fleet: Fleet, blocks: Sequence[Block], requantized: LotSet
+    fleet: Fleet, blocks: Sequence[Block], requantized: LotSet, present: Layout | None = None
 ) -> tuple[tuple[Block, ...], ...]:
     """Return for each block the parts that replace it, or none if there is no other device."""
     demand = fleet.demand
@@ -35,19 +47,33 @@ def standby_for(
         for node, device in fleet.devices.items()
         if device.disk_bytes
     }
+    held = _held(fleet, present, owned) if present else {}
     found = []
     for block in blocks:
         candidates = _candidates(fleet, blocks, block)
         rooms = spare[block.device]
         stored = [{n: min(size, stores.get(n, size)) for n, size in r.items()} for r in rooms]
         limits = [*stored, rooms[-1]]  # a standby that must be downloaded is better than none
-        tries = (_divided(fleet, block, nodes, room) for room in limits for nodes in candidates)
+        tries = (_divided(fleet, block, some, room, held) for room in limits for some in candidates)
         found.append(next(filter(None, tries), ()))
         for node, lots in shares(found[-1], demand.experts).items():
             for room in *rooms, stores:
                 if node in room:
                     room[node] -= demand.bytes_of(lots)
     return tuple(found)
+
+
+def _held(fleet: Fleet, present: Layout, owned: Mapping[NodeId, LotSet]) -> dict[NodeId, Held]:
+    demand = fleet.demand
+    before = shares(present.primary, demand.experts)
+    standby = shares(chain(*present.standby), demand.experts)
+
+    def held(node: NodeId) -> Held:
+        size = demand.bytes_of(owned.get(node, 0) | standby.get(node, 0))
+        in_memory = size <= fleet.devices[node].memory_bytes
+        return Held(before.get(node, 0), standby.get(node, 0), in_memory)
+
+    return {node: held(node) for node in fleet.devices.keys() & present.devices}
 
 
 def _spare_bytes(fleet: Fleet, used: Mapping[NodeId, int]) -> list[dict[NodeId, int]]:
@@ -88,7 +114,11 @@ def _candidates(fleet: Fleet, blocks: Sequence[Block], block: Block) -> list[lis
 
 
 def _divided(
-    fleet: Fleet, block: Block, nodes: Sequence[NodeId], spare: Mapping[NodeId, int]
+    fleet: Fleet,
+    block: Block,
+    nodes: Sequence[NodeId],
+    spare: Mapping[NodeId, int],
+    held: Mapping[NodeId, Held],
 ) -> tuple[Block, ...]:
     """Divide the block by speed among the fastest few devices that have room. Return no parts if
     they have too little."""
@@ -96,9 +126,14 @@ def _divided(
     _, first, stop, begin, end = block
     whole = block.size == (stop - first) * demand.experts
     roomy = [node for node in nodes if spare.get(node, 0) >= demand.lot_bytes]
-    roomy.sort(
-        key=lambda node: (-fleet.devices[node].work, -spare[node], node < block.device, node)
-    )
+    lots = shares([block], demand.experts)[block.device]
+    has = {n: held[n].share & lots or held[n].standby & lots for n in roomy if n in held}
+
+    def preference(node: NodeId) -> tuple[int, bool, int, bool, NodeId]:
+        has_loaded = bool(has.get(node)) and held[node].in_memory
+        return -fleet.devices[node].work, not has_loaded, -spare[node], node < block.device, node
+
+    roomy.sort(key=preference)
     if whole:
         few = STAGES_MAX if fleet.pipelines else 1
         offsets = layer_offsets(demand)[first : stop + 1]
@@ -107,7 +142,7 @@ def _divided(
         offsets = lot_offsets(demand, block.layers)[begin : end + 1]
     # If a few devices have too little room, all are tried, unless only one stage is allowed.
     attempts = [roomy[:few]] if few == 1 else [roomy[:few], roomy]
-    for chosen in map(sorted, attempts):
+    for chosen in (_in_order(some, lots, has) for some in attempts):
         caps = [spare[node] for node in chosen]
         works = [fleet.devices[node].work for node in chosen]
         wanted = apportion(offsets[-1] - offsets[0], works, caps)
@@ -121,3 +156,15 @@ def _divided(
         if parts:
             return tuple(Block(n, first, stop, begin + a, begin + b) for n, a, b in parts)
     return ()
+
+
+def _in_order(nodes: Sequence[NodeId], lots: LotSet, has: Mapping[NodeId, LotSet]) -> list[NodeId]:
+    """Sort the standbys of these lots by the middles of what each `has` of them. Those with nothing
+    go where nobody has any."""
+    vacant = lots & ~reduce(or_, (has.get(node, 0) for node in nodes), 0)
+
+    def place(node: NodeId) -> tuple[int, NodeId]:
+        some = has.get(node) or vacant
+        return (some & -some).bit_length() + some.bit_length(), node
+
+    return sorted(nodes, key=place)

@@ -20,16 +20,16 @@ class Structures:
         self._needs_all_memory = builder.overflow is Overflow.REQUANTIZE
         self.nodes = [node for node in fleet.devices if fleet.demand.usable_bytes(limits[node])]
         """These devices have room for a lot."""
-        self._by_speed = sorted(self.nodes, key=lambda n: (-fleet.devices[n].work, -limits[n]))
+        self.by_speed = sorted(self.nodes, key=lambda n: (-fleet.devices[n].work, -limits[n]))
 
     def short(self) -> Iterator[Structure]:
         """Yield the fastest or the largest few devices as a pipeline, as one group, and as
         pipelines of similar groups."""
-        by_speed = self._by_speed
+        by_speed = self.by_speed
         by_size = sorted(by_speed, key=lambda node: -self._limits[node])
-        for ranked in dict.fromkeys(map(tuple, (by_speed, by_size, *self._islands(by_speed)))):
+        for ranked in dict.fromkeys(map(tuple, (by_speed, by_size, *self.islands(by_speed)))):
             for nodes in self._prefixes(ranked):
-                islands = self._islands(nodes)
+                islands = self.islands(nodes)
                 options = [*_even_groups(tuple(chain(*islands))), islands]
                 yield from filter(self.is_allowed, map(_ordered, options))
 
@@ -43,7 +43,7 @@ class Structures:
         layers, users = fleet.demand.layers, fleet.workload.users
         if users == 1 or self._needs_all_memory or not fleet.pipelines:
             return
-        islands = self._islands(self._by_speed)
+        islands = self.islands(self.by_speed)
         for size in GROUP_SIZES:
             groups = [each[at : at + size] for each in islands for at in range(0, len(each), size)]
             groups.sort(key=lambda group: -sum(fleet.devices[node].work for node in group))
@@ -86,7 +86,7 @@ class Structures:
         roomy = (p for p in prefixes if not demand.missing_bytes(map(limits.__getitem__, p)))
         return [*islice(roomy, SHARDS_MAX)]
 
-    def _islands(self, nodes: Sequence[NodeId]) -> list[Group]:
+    def islands(self, nodes: Sequence[NodeId]) -> list[Group]:
         """Divide the devices into sets with fast links among them."""
         islands: list[Group] = []
         for node in nodes:
