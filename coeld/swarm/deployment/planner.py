@@ -212,11 +212,11 @@ class Search:
         mending = Mending(self._builder, self._structures, present)
         repairs = [*filter(None, map(self._outlined, mending.outlines()))]
         near = [self._kept(present), *(each for each in repairs if not self._is_poor_trade(each))]
-        found = [each for each in near if each and self._can_replace(each, fresh)]
         if fresh:
             reordered = map(self._builder.blocks, orders(fresh.outline, present.primary))
-            closest = min(filter(None, reordered), key=moves.percent, default=None)
-            found += filter(None, (self._quoted(closest), fresh))
+            near.append(self._quoted(min(filter(None, reordered), key=moves.percent, default=None)))
+        found = [each for each in near if each and self._can_replace(each, fresh)]
+        found += [fresh] if fresh else []
         if not found:
             return None
         best = min(found, key=lambda each: each.price_ns * (100 + moves.percent(each.blocks)))
