@@ -36,6 +36,7 @@ BENCHMARKS = {
     "large.gemma_edge": "Gemma 4 E2B beside llama.cpp, on two ranks, its plan and memory",
     "simulated.market": "the auction's outcome against the exact optimum",
     "simulated.hidden_truth": "layouts when devices and links differ from their offers",
+    "simulated.repairs": "the weights that move when a board leaves a large swarm, or reboots",
     "simulated.settling": "how a simulated swarm settles after each kind of event",
     "simulated.week": "the weights that 16 boards read in a week of users, reboots and a power cut",
 }

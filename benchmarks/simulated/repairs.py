@@ -20,7 +20,7 @@ def report(event: str, changes: Iterable[Change]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="benchmarks/run repairs", description=__doc__)
-    parser.add_argument("--events", type=int, default=100, help="losses and returns in a row")
+    parser.add_argument("--events", type=int, default=50, help="losses and returns in a row")
     parser.add_argument("--reboots", type=int, default=3, help="random boards that reboot in turn")
     arguments = parser.parse_args()
     if (events := arguments.events) < 1 or not 1 <= arguments.reboots <= 15:
