@@ -118,7 +118,7 @@ class DrillObstacle(Enum):
 
     BUSY = "the devices had other work"
     NO_STANDBY = "no standby can replace that device"
-    NOT_READY = "a standby has not loaded its share, or has no memory for the KV cache"
+    NOT_READY = "the standbys have too little memory to take over at once"
 
 
 class GenerationRequest(Struct, frozen=True, kw_only=True):

@@ -108,7 +108,7 @@ def test_a_member_that_answers_alone_is_replaced_by_another(real_store, tmp_path
             text, report = report_of(device)
             drill = report["drill"]
             assert (drill["is_same_text"], drill["was_coordinator"]) == (True, True)
-            assert "which had answered alone" in text
+            assert "which was the coordinator" in text
         assert_blames_nobody(devices, epoch)
 
 

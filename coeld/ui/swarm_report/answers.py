@@ -25,6 +25,8 @@ DRILL_TOKENS: Final = 64
 DRILL_AFTER_TOKENS: Final = DRILL_TOKENS // 2
 DRILL_PAUSES_S: Final = 0, 1, 3, 10
 """A drill that has given way to other work is tried again after each of these pauses."""
+DRILLED_HOLDERS_MAX: Final = 3
+"""The drill tries this many holders before the coordinator."""
 OLD_COORDINATOR: Final = "the member that coordinates the answers runs an earlier release"
 
 
@@ -155,29 +157,35 @@ def run_drill(
     numbers: Mapping[NodeId, int],
     current: Collection[NodeId],
 ) -> DrillResult:
-    """Leave out the device with the largest share, but the coordinator only if it answers alone."""
+    """Leave out the largest holder that can be replaced at once, and the coordinator last."""
     if len(numbers) < 2:
         return DrillResult(not_measured="the swarm has only one device")
     whole = asker.drilled(None)
-    others = [n for stage in whole.stages for n in stage.devices if n != whole.coordinator]
-    node = max(others, key=lambda each: shares.get(each, 0), default=whole.coordinator)
     if whole.coordinator not in current:
         return DrillResult(not_measured=OLD_COORDINATOR)
-    if not others and not numbers.keys() <= {*current}:
-        return DrillResult(not_measured="a member that might take over runs an earlier release")
-    answer = _when_idle(asker, Drill(node, DRILL_AFTER_TOKENS))
-    if isinstance(answer, str):
-        return DrillResult(not_measured=answer, left_out=numbers.get(node))
-    both = zip(whole.tokens, answer.tokens, strict=False)
-    return DrillResult(
-        left_out=numbers.get(node),
-        was_coordinator=not others,
-        after_tokens=DRILL_AFTER_TOKENS,
-        tokens=len(whole.tokens),
-        equal_tokens=len([*takewhile(lambda pair: pair[0] == pair[1], both)]),
-        is_same_text=answer.tokens == whole.tokens,
-        pause_s=round(sum(answer.done.stalls), 3),
-    )
+    holders = {node for stage in whole.stages for node in stage.devices if node in numbers}
+    others = sorted(holders - {whole.coordinator}, key=lambda n: (-shares[n], numbers[n]))
+    nodes = others[:DRILLED_HOLDERS_MAX]
+    if numbers.keys() <= {*current}:  # an earlier release would go on using the coordinator
+        nodes.append(whole.coordinator)
+    why = "a member that might take over runs an earlier release"
+    for at, node in enumerate(nodes):
+        answer = _when_idle(asker, Drill(node, DRILL_AFTER_TOKENS))
+        if isinstance(answer, BenchAnswer):
+            both = zip(whole.tokens, answer.tokens, strict=False)
+            return DrillResult(
+                left_out=numbers.get(node),
+                was_coordinator=node == whole.coordinator,
+                after_tokens=DRILL_AFTER_TOKENS,
+                tokens=len(whole.tokens),
+                equal_tokens=len([*takewhile(lambda pair: pair[0] == pair[1], both)]),
+                is_same_text=answer.tokens == whole.tokens,
+                pause_s=round(sum(answer.done.stalls), 3),
+                passed_over=[numbers[each] for each in nodes[:at]],
+            )
+        if (why := answer) == DrillObstacle.BUSY.value:
+            break
+    return DrillResult(not_measured=why)
 
 
 def _when_idle(asker: Asker, drill: Drill) -> BenchAnswer | str:

@@ -85,6 +85,8 @@ class DrillResult(_Part, kw_only=True):
     """The answer began with this many tokens of the undisturbed one."""
     is_same_text: bool | None = None
     pause_s: float | None = None
+    passed_over: list[int] = []
+    """These devices were tried first, but no standby could take over at once."""
 
 
 class DeviceHardware(Struct, kw_only=True):

@@ -217,10 +217,9 @@ def _memory(report: SwarmReport) -> Iterator[str]:
 
 def _drill(report: SwarmReport, drill: DrillResult) -> Iterator[str]:
     if drill.not_measured:
-        which = f" to leave out device {drill.left_out}" if drill.left_out else ""
-        yield _text(f"The drill{which} could not be run: {drill.not_measured}.")
+        yield _text(f"The drill could not be run: {drill.not_measured}.")
         return
-    role = ", which had answered alone," if drill.was_coordinator else ""
+    role = ", which was the coordinator," if drill.was_coordinator else ""
     outcome = "**The text stayed the same,**"
     if not drill.is_same_text:
         outcome = f"**The text changed after {drill.equal_tokens} tokens,**"
@@ -229,6 +228,11 @@ def _drill(report: SwarmReport, drill: DrillResult) -> Iterator[str]:
         f"{drill.tokens} tokens. {outcome} and the answer paused for {drill.pause_s:.2f} s.",
         "After a real failure, the pause also includes the time to notice it.",
     )
+    if drill.passed_over:
+        yield _text(
+            f"The drill could not leave out {_named(drill.passed_over)}, because no standby was "
+            "ready to take over at once. One that lacks memory loads only after a real failure."
+        )
     backends = {device.hardware.backend for device in report.devices if device.hardware}
     if not drill.is_same_text and (backends != {"native"} or report.settings.used_gpu):
         yield _text("Only the native kernels promise the same text: ONNX Runtime rounds otherwise.")
