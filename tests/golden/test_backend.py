@@ -16,7 +16,6 @@ from coeld.engine.model.experts import LotsDamaged
 from coeld.engine.model.graphs import some_experts
 from coeld.engine.model.native.sessions import CpuSession, IntegerExpert, IntegerProduct
 from coeld.engine.model.ort import cpu, integer_experts
-from coeld.engine.model.weights import Weights
 from coeld.engine.serving.open_model import OpenModel
 from coeld.errors import OnnxRuntimeError
 from coeld.ids import Lot
@@ -29,8 +28,7 @@ from lab.models.importing import import_file
 from lab.models.quantized import write_granite
 from lab.models.tiny_checkpoints import FAMILIES, write_folder
 from lab.models.tiny_hybrids import HYBRIDS
-from tests.conftest import GRANITE
-from tests.harness.logits import ROUNDING, assert_like_native
+from tests.harness.logits import assert_like_native
 from tests.harness.open_models import on_backend
 
 
@@ -260,15 +258,16 @@ def test_a_session_reports_a_bad_model_or_input(moe) -> None:
 
 
 @pytest.mark.model
-def test_the_manuals_example_computes_a_stored_expert(granite_store, tmp_path) -> None:
+def test_the_manuals_example_rebuilds_an_original_expert(granite_store, tmp_path) -> None:
+    """scripts/goldens_expert.py has computed the golden outputs from the original weights."""
     page = (Path(__file__).parents[2] / "docs/gpu.md").read_text()
     (code,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     (tmp_path / ".local/share/coeld").mkdir(parents=True)
     (tmp_path / ".local/share/coeld/store").symlink_to(granite_store.root)
-    command = sys.executable, "-c", code + "np.save('found.npy', [x, y])"
+    golden = Path(__file__).with_name("granite_expert.npz")
+    code += f"np.save('found.npy', expert(np.load({str(golden)!r})['states']))"
+    command = sys.executable, "-c", code
     subprocess.run(command, cwd=tmp_path, env=os.environ | {"HOME": str(tmp_path)}, check=True)
-    (x, y), manifest = np.load(tmp_path / "found.npy"), granite_store.manifest(GRANITE)
-    ref = manifest.experts[3][7]
-    native = some_experts(manifest.shape, [Weights(ref, granite_store.tensors(ref))])
-    expected = native(x, np.ones((len(x), 1)))
-    assert np.linalg.norm(y - expected) < ROUNDING * np.linalg.norm(expected)
+    with np.load(golden) as original:
+        found, expected = np.load(tmp_path / "found.npy"), original["outputs"]
+    assert np.linalg.norm(found - expected) < 0.03 * np.linalg.norm(expected)
