@@ -1,9 +1,10 @@
-"""Three daemons on Wi-Fi hold Granite. One slows down without any sign of it, and then recovers."""
+"""A daemon with Granite slows down without any sign of it, and its passes show that."""
 
 from pathlib import Path
 
 import pytest
 
+from coeld.agent.speeds_file import SpeedsFile
 from coeld.store.store import Store
 from coeld.swarm.delivered import TRIAL_WAITS_S, WORKING_S
 from coeld.ui.cli import main
@@ -18,18 +19,58 @@ SPEED = 0.4
 """Each device has this part of a host core, so that all three fit on one."""
 
 
-def decode_percent(device: LabDevice) -> int:
-    node = device.wait()["node"]
-    (me,) = (each for each in node["members"] if each["node"] == node["me"])
-    return (me["delivered"] or {}).get("decode_percent") or 0
-
-
-def test_work_leaves_a_device_at_six_tenths_of_its_speed_and_comes_back(
-    granite_store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys
-) -> None:
+@pytest.fixture(autouse=True)
+def granite_in_the_lab(granite_store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     if reason := missing():
         pytest.skip(reason)
     monkeypatch.setenv("COELD_STORE", str(granite_store.root))
+
+
+def own_status(device: LabDevice) -> dict:
+    node = device.wait()["node"]
+    return next(each for each in node["members"] if each["node"] == node["me"])
+
+
+def decode_percent(device: LabDevice) -> int:
+    return (own_status(device)["delivered"] or {}).get("decode_percent") or 0
+
+
+def test_a_speed_that_batches_have_shown_outlasts_a_power_cut_but_not_other_threads(
+    tmp_path: Path,
+) -> None:
+    def answer_two() -> None:
+        chats = [Chat(device, f"Tell a long story of {who}.", 32, 240) for who in ("cats", "ships")]
+        for chat in chats:
+            chat.finish()
+
+    def restart() -> None:
+        device.kill()
+        drain([device.start()])
+
+    options = {"machines": [Machine(SPEED)], "dilation": 1}
+    with swarm_in_lab(tmp_path, [2000], model=driver.GRANITE, **options) as (device,):
+        drain([device])
+        calibrated = own_status(device)["kernel_mb_per_s"]
+        device.lab.equip(device.name, Machine(SPEED / 2))
+        until(lambda: answer_two() or decode_percent(device), "nothing is learned", within_s=120)
+        file = SpeedsFile(device.state, own_status(device)["node"])
+
+        def saved() -> list[int]:
+            return [decode.usual for decode, _prefill in file.read().models.values()]
+
+        until(lambda: saved() == [own_status(device)["kernel_mb_per_s"]], "it is not saved")
+        device.lab.equip(device.name, Machine(SPEED))
+        restart()
+        assert [own_status(device)["kernel_mb_per_s"]] == saved() != [calibrated]
+        assert decode_percent(device)
+        device.set(engine={"threads": 2})
+        restart()
+        assert not decode_percent(device)
+
+
+def test_work_leaves_a_device_at_six_tenths_of_its_speed_and_comes_back(
+    tmp_path: Path, capsys
+) -> None:
     texts = set()
 
     def answered_by(asked: LabDevice) -> str:
