@@ -166,6 +166,10 @@ class Updating(Unavailable):
     """This device begins no requests until it has the new version of its model."""
 
 
+class Withdrawn(CoeldError):
+    """A request's entry has taken it back before its prefill, to send it to another member."""
+
+
 class EngineGone(Unavailable):
     """The engine process died in the middle of the request."""
 

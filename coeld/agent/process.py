@@ -143,7 +143,7 @@ class Agent:
         jobs = {
             "bus": parts.bus.run(),
             "engine": parts.engine.run(),
-            "forwarding": parts.forwarder.members.run(),
+            "forwarding": parts.forwarder.run(),
             "api": api_sockets.serve(api.app, [each.dup() for each in sockets]),
             "reach": parts.reach.run(parts.weights.server, parts.bus, parts.engine),
             "links": parts.reach.links.run(parts.engine.idle_s, parts.links_measured),

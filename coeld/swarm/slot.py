@@ -322,12 +322,14 @@ class Slot:
         )
         if layout and not swarm.late | swarm.suspects:  # reading ahead must not end the period
             new = updated(new, graces=graces(swarm, layout, holdings))
+        is_whole = holdings.serving == swarm.demand.all_lots
         others_wait = (
             any(bid not in old.bids for bid in new.bids)
             or new.prepared not in ("", old.prepared)
             or new.failing != old.failing
             or new.demand() != old.demand()
             or new.is_burst_replica != old.is_burst_replica
+            or (new.is_burst_replica and new.serving != old.serving and is_whole)
             or holdings.is_urgent(swarm.serving(swarm.me.origin))
         )
         self.advertise(new, urgent=others_wait)

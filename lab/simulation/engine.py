@@ -21,6 +21,7 @@ from coeld.errors import (
     PeerGone,
     PeerRefused,
     PeerSlow,
+    Withdrawn,
     WrongResult,
 )
 from coeld.ids import NodeId
@@ -144,6 +145,10 @@ class SimEngine:
                 self._reply(request, Admitted(1))
             case commands.CancelRequest(ident) if ident in self._requests:
                 self._remove(self._requests[ident])
+            case commands.WithdrawAnswer(trace_id=trace_id):
+                for request in [*self._waiting]:
+                    if request.ask.relayed.trace_id == trace_id:
+                        self._fail(Withdrawn(), request)
 
     # Pings
 

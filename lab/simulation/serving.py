@@ -36,7 +36,7 @@ from coeld.wire.ipc.commands import EngineCommand
 from coeld.wire.ipc.node import KeepWaiting, RunSelfTest, SetHealth
 from coeld.wire.ipc.options import EngineOptions
 from coeld.wire.requests import Admitted, Done, GenerationRequest, TextDelta
-from lab.simulation.engine import Faults, SimEngine, next_token
+from lab.simulation.engine import REQUESTS_MAX, Faults, SimEngine, next_token
 from lab.simulation.simulated import World
 from lab.simulation.virtual_loop import Process, VirtualLoop
 
@@ -112,7 +112,7 @@ class Member:
             lambda _node: None,
         )
         self.app = Starlette(routes=Coordinating(self._forwarder, client, self.node).routes)
-        self.agent.spawn(self._forwarder.members.run())
+        self.agent.spawn(self._forwarder.run())
         self.agent.spawn(self._watch_engine())
 
     def ask(self, tokens: int, client: str = "", prompt: str = "", **options: Any) -> Answer:
@@ -268,7 +268,7 @@ class ServingSwarm:
         """Each device has memory for so many of the 12 `layers`."""
         budget_bytes = DEMAND.trunk_bytes + int(layers * DEMAND.experts * DEMAND.lot_bytes)
         spec = Spec(budget_bytes, 4000, 5000, offload_bytes=10**11 * offloads)
-        config = NodeConfig(requantize=False, spans=False)
+        config = NodeConfig(requantize=False, spans=False, requests_max=REQUESTS_MAX)
         self.world = World(seed, [spec] * len(deadlines_ms), DEMAND, config)
         self._deadlines_ms = deadlines_ms
         self.members: dict[NodeId, Member] = {}

@@ -1,10 +1,11 @@
 """Simulated users who ask a simulated swarm, once or again and again.
 
 The nodes and the choice of the coordinator are the daemon's code. A coordinator runs as many
-requests as it admits, and the others wait there in order. Answers advance at the speed that the
-cost model gives, and stand still while their route lacks a device or weights. An answer whose
-coordinator is lost continues on another. KV caches cost nothing to move or to compute again.
-Each disk reads one order at a time, and every device has the whole model on its disk.
+requests as it admits, and the others wait there in order, unless their entries move them. Answers
+advance at the speed that the cost model gives, and stand still while their route lacks a device or
+weights. An answer whose coordinator is lost continues on another. KV caches cost nothing to move or
+to compute again. Each disk reads one order at a time, and every device has the whole model on its
+disk.
 """
 
 from collections import defaultdict
@@ -14,6 +15,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from coeld.agent.forwarding.choice import Candidate, RequestOutline, by_finish, candidates
+from coeld.agent.forwarding.moves import Waiting, better_places, on_next_replica_s
 from coeld.agent.forwarding.protocol import MemberLoad
 from coeld.ids import NodeId
 from coeld.planning.fleet import read_fleet
@@ -50,6 +52,7 @@ class Question:
     coordinator: Device | None = None
     """After the end, this is the device that has finished the answer."""
     assigned_at: float = 0.0
+    moves: int = 0
     tokens: float = 0.0
     """This part of the answer is done. The prompt's time is spread over the answer's tokens."""
     unread_tokens: int = 0
@@ -58,6 +61,10 @@ class Question:
     ended_at: float | None = None
     has_failed: bool = False
     """Its entry has gone."""
+
+    def waiting(self, now: float) -> Waiting:
+        waited_s = now - self.assigned_at
+        return Waiting(self.coordinator.id, self.outline, self.unread_tokens, waited_s, self.moves)
 
 
 @dataclass(eq=False)
@@ -153,6 +160,7 @@ class Crowd(World):
         while self.now < end:
             self._let_users_ask()
             self._bind()
+            self._move()
             next_at = min((u.next_at for u in self.users if not u.question), default=end)
             step_s = (
                 self.step_s if self.questions else max(self.step_s, min(next_at, end) - self.now)
@@ -193,10 +201,34 @@ class Crowd(World):
                 self._release(question)
                 question.coordinator = None
             if not question.coordinator and (chosen := self._choose(question)):
-                question.coordinator, question.assigned_at = chosen, self.now
-                question.unread_tokens = question.outline.prompt_tokens
-                self.assigned[chosen.id].append(question)
-                self._report_load(chosen)
+                self._assign(question, chosen)
+
+    def _assign(self, question: Question, coordinator: Device) -> None:
+        question.coordinator, question.assigned_at = coordinator, self.now
+        question.unread_tokens = question.outline.prompt_tokens
+        self.assigned[coordinator.id].append(question)
+        self._report_load(coordinator)
+
+    def _move(self) -> None:
+        """Move waiting questions to better places, the oldest first: each is its own client."""
+        waiting = [*filter(self._is_waiting, self.questions)]
+        for at, question in enumerate(waiting):
+            if not (speeds := self._speeds(entry := question.entry)):
+                continue
+            swarm, layout = entry.node.view.slots[0].swarm, entry.table.layout
+            next_s = on_next_replica_s(swarm, layout, question.outline)
+            queue = [each.waiting(self.now) for each in waiting[at:] if each.entry is entry]
+            if places := better_places(entry.id, speeds, self._loads(entry), queue, next_s):
+                question.moves += 1
+                self._release(question)
+                self._assign(question, self.devices[places[0]])
+
+    def _is_waiting(self, question: Question) -> bool:
+        if question.tokens or not (coordinator := question.coordinator):
+            return False
+        route, queue = self._route(coordinator), self.assigned[coordinator.id]
+        has_place = route and queue.index(question) < route.admitted(len(queue))
+        return not (has_place and self._is_working(coordinator.id, route))
 
     def _can_coordinate(self, device: Device, entry: Device) -> bool:
         return bool(self._route(device)) and self.connected(entry.id, device.id)
@@ -204,10 +236,13 @@ class Crowd(World):
     def _choose(self, question: Question) -> Device | None:
         entry = question.entry
         speeds = self._speeds(entry)
-        able = (node for node in speeds if self._can_coordinate(self.devices[node], entry))
-        if loads := {node: self._member_load(node) for node in able}:
+        if loads := self._loads(entry):
             return self.devices[by_finish(entry.id, speeds, loads, question.outline)[0]]
         return entry if not speeds and self._route(entry) else None
+
+    def _loads(self, entry: Device) -> dict[NodeId, MemberLoad]:
+        able = (n for n in self._speeds(entry) if self._can_coordinate(self.devices[n], entry))
+        return {node: self._member_load(node) for node in able}
 
     def _member_load(self, node: NodeId) -> MemberLoad:
         questions = self.assigned[node]

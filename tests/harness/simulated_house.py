@@ -110,7 +110,7 @@ class HouseMember:
             self._models, *parts, forwarder, CONFIG.engine.patience_s, self._deliver, lambda: False
         )
         self.app = Starlette(routes=Coordinating(forwarder, client, self.watch).routes)
-        self.agent.spawn(forwarder.members.run())
+        self.agent.spawn(forwarder.run())
         self.agent.spawn(self._start_engine())
         targets = tuple(house.demands)
         self._deliver(events.SharedTableChanged("", (), {ALIAS: targets} if house.alias else {}))

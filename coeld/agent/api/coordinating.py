@@ -47,6 +47,7 @@ class Coordinating:
             Route(protocol.EMBED_PATH, partial(self._stream, self._embed), methods=["PUT"]),
             Route(protocol.LOAD_PATH, self._load, methods=["PUT"]),
             Route(protocol.RECALL_PATH, self._recall, methods=["PUT"]),
+            Route(protocol.WITHDRAW_PATH, self._withdraw, methods=["PUT"]),
         ]
 
     async def _load(self, request: Request) -> Response:
@@ -60,6 +61,13 @@ class Coordinating:
         shared = await _message(request, SharedRecall)
         if client := self._client(shared.model):
             client.add_recall(shared.entries)
+        return Response(status_code=204)
+
+    async def _withdraw(self, request: Request) -> Response:
+        self._sender(request)
+        withdrawal = await _message(request, protocol.Withdrawal)
+        if client := self._client(withdrawal.model):
+            client.withdraw(withdrawal.trace_id)
         return Response(status_code=204)
 
     async def _stream(self, work: Work, request: Request) -> Response:
@@ -110,11 +118,11 @@ class Coordinating:
     async def _compute(self, order: ForwardedRequest, entry: NodeId, send: SendFrame) -> None:
         """Raises CoeldError."""
         client, ledger = self._ready_client(order), self._forwarder.ledger
-        ledger.keep(order.model, order.digests)
         for node in {*order.silent} - {self._forwarder.me}:
             self._engine.health.note(node, Condition.SILENT, "another member found it silent")
             client.watch(node, is_overdue=True)
-        with ledger.assigned(entry, self._forwarder.me, order.prompt_tokens) as assignment:
+        kept = [(order.model, digest) for digest in order.digests]
+        with ledger.assigned(entry, self._forwarder.me, order.prompt_tokens, kept) as assignment:
             output: Frame = []
             async with contextlib.aclosing(client.generate(order.ask)) as events:
                 async for event in events:

@@ -227,6 +227,9 @@ class ModelClient:
         self.is_prepared = True
         self._send(commands.Prepare(self.index))
 
+    def withdraw(self, trace_id: int) -> None:
+        self._send(commands.WithdrawAnswer(self.index, trace_id))
+
     def hand_over(self) -> None:
         self._send(commands.HandOver(self.index))
 

@@ -125,13 +125,19 @@ def candidates(
     for node, offer in swarm.records.items():
         is_serving = offer.model.versions.phase is RolloutPhase.SERVING
         if is_serving and not offer.device.sparing and node not in left_out:
-            others = (each for each in swarm.present if each is not offer)
-            view = dataclasses.replace(swarm, present=(offer, *others))
+            view = seen_by(swarm, node)
             routes[route_of(view, layout, absent)].append(view)
     found = _leveled(dict(_best(views, layout, route) for route, views in routes.items() if route))
     for node in filter(partial(answers_alone, swarm), found):
         found[node] = found[node]._replace(cache_tokens=cache_tokens(swarm, node))
     return found
+
+
+def seen_by(swarm: Swarm, node: NodeId) -> Swarm:
+    """Return the swarm with this member in the place of the present device."""
+    offer = swarm.records[node]
+    others = (each for each in swarm.present if each is not offer)
+    return dataclasses.replace(swarm, present=(offer, *others))
 
 
 def tokens_of(encoder: Installed, texts: Sequence[str], query: str) -> int:

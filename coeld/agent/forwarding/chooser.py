@@ -53,7 +53,7 @@ class Chooser:
                     loads = await self._asked(choice, speeds, ahead)
         node, load = next(iter(loads.items()), (None, MemberLoad()))
         if node:
-            self._remember(node, outline.kept)
+            self.remember(node, outline.kept)
         return node, outline.prompt_tokens - outline.cached_tokens(load.cached)
 
     async def _asked(
@@ -61,8 +61,7 @@ class Chooser:
     ) -> dict[NodeId, MemberLoad]:
         """Ask some of the members that may be `ahead` of this one, and rank those that answer."""
         query = LoadQuery(choice.model, choice.outline.searched)
-        familiar = {self._sent_to.get(digest) for digest in choice.outline.searched}
-        ahead = sorted(ahead, key=lambda node: node not in familiar)
+        ahead = self.familiar_first(ahead, choice.outline)
         known: dict[NodeId, MemberLoad] = {}
         while True:
             known |= await self._members.loads(map(choice.awaited, ahead[:ASKED_MAX]), query)
@@ -72,7 +71,12 @@ class Chooser:
             if not ahead or (loads and not next(iter(loads.values())).requests):
                 return loads
 
-    def _remember(self, node: NodeId, digests: Iterable[str]) -> None:
+    def familiar_first(self, nodes: Iterable[NodeId], outline: RequestOutline) -> list[NodeId]:
+        """Put the members first that were sent earlier parts of this prompt."""
+        familiar = {self._sent_to.get(digest) for digest in outline.searched}
+        return sorted(nodes, key=lambda node: node not in familiar)
+
+    def remember(self, node: NodeId, digests: Iterable[str]) -> None:
         for digest in digests:
             self._sent_to.pop(digest, None)
             self._sent_to[digest] = node
@@ -96,5 +100,5 @@ class Chooser:
         """Add what this device knows to the loads, and put the first to finish first."""
         if self._me in speeds:
             known[self._me] = self._ledger.cached(choice.model, choice.outline.searched)
-        loads = {node: self._ledger.load(node, load) for node, load in known.items()}
+        loads = self._ledger.loads(known)
         return {node: loads[node] for node in by_finish(self._me, speeds, loads, choice.outline)}

@@ -6,6 +6,7 @@ After a failure, coeld.swarm.health.attempts decides what to do, and this module
 import asyncio
 import contextlib
 import logging
+import math
 import secrets
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable
@@ -21,7 +22,9 @@ from coeld.agent.forwarding.chooser import Chooser, PendingChoice
 from coeld.agent.forwarding.continuation import Continuation
 from coeld.agent.forwarding.ledger import Ledger
 from coeld.agent.forwarding.members import Awaited, MemberCalls
-from coeld.agent.forwarding.protocol import ForwardedRequest
+from coeld.agent.forwarding.mover import Movable, Mover
+from coeld.agent.forwarding.moves import on_next_replica_s
+from coeld.agent.forwarding.protocol import ForwardedRequest, Withdrawal
 from coeld.agent.forwarding.serving_view import (
     ServingView,
     others_have_room,
@@ -30,8 +33,10 @@ from coeld.agent.forwarding.serving_view import (
 )
 from coeld.agent.support.http_client import HttpPeer
 from coeld.agent.support.node_watch import NodeWatch
+from coeld.agent.support.tasks import run_until
 from coeld.errors import (
     Updating,
+    Withdrawn,
 )
 from coeld.ids import NodeId
 from coeld.settings.engine import EngineSettings
@@ -77,7 +82,7 @@ class _Job:
 
 
 class Forwarder:
-    """Answers the requests that this device has admitted. Run `members` in a task."""
+    """Answers the requests that this device has admitted. Call `run` in a task."""
 
     def __init__(
         self,
@@ -94,11 +99,17 @@ class Forwarder:
         self.counts = RequestCounts()
         """Counts what the engine does not: relayed requests and their tokens."""
         self.chooser = Chooser(self.me, self.members, self.ledger)
+        self._mover = Mover(
+            self.me, self.members, self.ledger, self.chooser, lambda: health.clock()
+        )
         self._quarantine = Quarantine()
         self._speeds: dict[int, tuple[object, dict[NodeId, Candidate]]] = {}
         """Holds the candidates of each slot, with the inputs that they were computed from."""
         self._views: dict[int, tuple[object, ServingView | None]] = {}
         """Does the same for the views of slots whose model is not open here."""
+
+    async def run(self) -> None:
+        await run_until(self.members.run(), self._mover.run())
 
     def kv_bits(self, model: ModelDemand) -> int:
         return chosen_kv_bits(self._settings.kv_cache_bits, model.kv_bits)
@@ -118,22 +129,37 @@ class Forwarder:
         outline = outline_of(ask) if has_others else RequestOutline(0, 0)
         find, awaited = partial(self._candidates, job), partial(self._awaited, client)
         choice = PendingChoice(model.model, outline, find, awaited)
+        next_replica_s = partial(self._on_next_replica_s, client, outline)
+        movable = Movable(
+            choice, Withdrawal(model.model, trace_id), client.withdraw, next_replica_s
+        )
+        moved: tuple[NodeId, int] | None = None
         try:
             while True:
-                chosen, tokens = await self.chooser.choose(choice)
+                chosen, tokens = moved or await self.chooser.choose(choice)
+                moved = None
                 if not attempts.may_try(coordinator := chosen or self.me):
                     await self._obey(job, Exhausted())
                     continue
                 request = continuation.request(is_remote=coordinator != self.me)
+                kept = [(model.model, each) for each in outline.kept if coordinator == self.me]
                 try:
                     events = self._attempt(job, coordinator, request, outline, tokens)
-                    with self.ledger.assigned(self.me, coordinator, tokens) as assignment:
+                    with (
+                        self.ledger.assigned(self.me, coordinator, tokens, kept) as assignment,
+                        self._mover.following(movable, request.ticket, assignment),
+                    ):
                         async with contextlib.aclosing(events):
                             async for event in events:
                                 assignment.take(event)
                                 for shown in self._take(job, continuation, coordinator, event):
                                     yield shown
                     return
+                except Withdrawn:
+                    if assignment.target and assignment.target in find():
+                        moved = assignment.target, assignment.left_tokens
+                        self.chooser.remember(assignment.target, outline.kept)
+                    continue
                 except JUDGED_ERRORS as exc:
                     failed = Failed(coordinator, exc.with_traceback(None), continuation.was_waiting)
                 continuation.interrupted(coordinator)
@@ -182,6 +208,10 @@ class Forwarder:
     def _candidates(self, job: _Job) -> dict[NodeId, Candidate]:
         may_forward = job.can_forward and job.attempts.may_forward
         return self._coordinators(job.client, job.attempts.failures) if may_forward else {}
+
+    def _on_next_replica_s(self, client: ModelClient, outline: RequestOutline) -> float:
+        view = self._serving(client)
+        return on_next_replica_s(view.swarm, view.layout, outline) if view else math.inf
 
     def _serving(self, client: ModelClient) -> ServingView | None:
         slot = self._node.view.slots[client.index]
@@ -258,7 +288,6 @@ class Forwarder:
         if coordinator == self.me:
             if client.model and client.model.model != model.model:
                 raise Updating(f"{model.name} has changed to a new version: ask again.")
-            self.ledger.keep(model.model, outline.kept)
             job.on_assigned("")
             return client.generate(ask)
         job.on_assigned(self._node.view.devices.name_of(coordinator))

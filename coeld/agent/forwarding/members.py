@@ -11,7 +11,7 @@ import msgspec
 
 from coeld.agent.forwarding import protocol
 from coeld.agent.forwarding.merging import merged
-from coeld.agent.forwarding.protocol import LoadQuery, MemberLoad, SharedRecall
+from coeld.agent.forwarding.protocol import LoadQuery, MemberLoad, SharedRecall, Withdrawal
 from coeld.agent.support.http_client import HttpConnection, HttpPeer
 from coeld.agent.support.node_watch import NodeWatch
 from coeld.agent.support.tasks import aligned_delay_s, run_until
@@ -130,6 +130,15 @@ class MemberCalls:
         if isinstance(last, Failure):
             raise last.to_error()
         yield last
+
+    async def withdraw(self, member: Awaited, withdrawal: Withdrawal) -> bool:
+        """Return whether the member has taken the call. The request's events show the outcome."""
+        call = self._call(member.node, protocol.WITHDRAW_PATH, protocol.encode(withdrawal))
+        try:
+            await self._in_time(member, call)
+        except (OSError, ValueError, FetchFailed, PeerError):
+            return False
+        return True
 
     def share_recall(self, event: ShareRecall) -> None:
         """Deliver the entries in the background."""

@@ -33,6 +33,7 @@ GENERATE_PATH: Final = "/generate"
 EMBED_PATH: Final = "/embed"
 LOAD_PATH: Final = "/load"
 RECALL_PATH: Final = "/recall"
+WITHDRAW_PATH: Final = "/withdraw"
 SENDER: Final = "from"
 DEADLINE: Final = "deadline_ms"
 STREAMS: Final = "streams"
@@ -86,6 +87,13 @@ class MemberLoad(Struct, frozen=True):
     """It has yet to compute so many."""
     cached: Digests = ()
     """It has computed these of the prefixes that were asked about."""
+
+
+class Withdrawal(Struct, frozen=True):
+    """Makes a forwarded request end with `Withdrawn`, unless its prefill has begun."""
+
+    model: ModelHash
+    trace_id: Counter
 
 
 class SharedRecall(Struct, frozen=True):

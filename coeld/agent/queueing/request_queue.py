@@ -132,8 +132,14 @@ class RequestQueue:
             waiter = queued.enter_context(self._enqueued(name, keep_alive_s))
             while (client := await self._wait(waiter)) is None:
                 yield None
+
+            def assigned(coordinator: str) -> None:
+                progress.assigned(coordinator)
+                if coordinator:  # it may have waited here first, and released its version
+                    client.reserve(waiter.number)
+
             for count, ask in enumerate(asks, 1):
-                answer = self._forwarder.generate(client, ask, progress.assigned)
+                answer = self._forwarder.generate(client, ask, assigned)
                 async with contextlib.aclosing(answer):
                     async for event in answer:
                         # A slow reader does not delay a version switch, but a forwarded answer

@@ -122,7 +122,7 @@ class Scheduler:
 
     def submit(self, request: Request) -> None:
         self.waiting.add(request, request.ticket)
-        self._admit()
+        self.admit()
 
     def hand_over(self) -> None:
         """End the requests of other members so that they continue elsewhere, once that is cheap."""
@@ -328,7 +328,8 @@ class Scheduler:
 
     # ---- requests ---------------------------------------------------------------------------
 
-    def _admit(self) -> None:
+    def admit(self) -> None:
+        """Forget the waiting requests that were cancelled, and fill the free places."""
         for cancelled in [each for each in self.waiting if each.cancelled.is_set()]:
             self.waiting.discard(cancelled)
         while len(self.active) < self._fitting and (request := self.waiting.pop(self._has_room)):
@@ -392,7 +393,7 @@ class Scheduler:
         elif outcome is not None:
             with RequestBoundary(partial(request.listener.failed, request), work):
                 request.listener.done(request, outcome)
-        self._admit()
+        self.admit()
 
     # ---- the pipeline -----------------------------------------------------------------------
 

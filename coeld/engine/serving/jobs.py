@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final, assert_never
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -30,7 +30,7 @@ from coeld.engine.serving.text.background import stop_if_cancelled
 from coeld.engine.serving.text.prompts import prompt_of
 from coeld.engine.serving.tokenizing import detokenize, spell, tokenize, tokenize_prompt
 from coeld.engine.serving.vision.images import Files
-from coeld.errors import CoeldError, NoModel
+from coeld.errors import CoeldError, NoModel, Withdrawn
 from coeld.wire.deaths import ID_BITS, WorkItem
 from coeld.wire.ipc.commands import (
     DetokenizeText,
@@ -71,7 +71,8 @@ class JobRunner:
         self._send, self._schedule = send, schedule
         self._kl_budget = kl_budget
         self._activity, self._replies = activity, Replies(send, activity, review_tasks)
-        self._started = WeakSet[Reply]()
+        self._started = WeakKeyDictionary[Reply, int]()
+        """Maps the requests to their trace ids."""
 
     def submit(self, command: SlotRequest) -> None:
         self._schedule(partial(self._start, command, self._replies.begin(command.id)))
@@ -79,6 +80,15 @@ class JobRunner:
     def cancel(self, ident: str) -> None:
         if self._replies.cancel(ident) and (model := self.model) is not None:
             model.board.nudge()
+
+    def withdraw(self, trace_id: int) -> None:
+        """End an answer unless its prefill has begun, which only this thread can begin."""
+        for reply, own_id in [*self._started.items()]:
+            if own_id == trace_id and not reply.has_begun:
+                reply.cancelled.set()
+                reply.fail(Withdrawn("it has moved to another member"))
+        if self.model:
+            self.model.scheduler.admit()
 
     def fail_all(self) -> None:
         """End the requests that are not with the scheduler, because their model is closed."""
@@ -125,7 +135,7 @@ class JobRunner:
             work, table = _work_of(command), model.board.table
             if table and (refusal := table.refusal(work.trace_id)):
                 raise refusal
-            self._started.add(reply)
+            self._started[reply] = work.trace_id
             steps = Steps(reply, work, self._schedule)
             steps.run(partial(self._run, command, model, steps))
 

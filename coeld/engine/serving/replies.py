@@ -7,6 +7,7 @@ from coeld.engine.model.activity import Activity
 from coeld.errors import CoeldError
 from coeld.wire.ipc.events import FinalPayload, Payload, RequestOutput, SendEvent
 from coeld.wire.ipc.failure import Failure
+from coeld.wire.requests import Admitted
 
 
 class Reply:
@@ -17,12 +18,15 @@ class Reply:
         self.id = ident
         self.cancelled = threading.Event()
         self.has_ended = False
+        self.has_begun = False
+        """It has sent more than `Admitted`. An answer reports its prefill before computing it."""
         self._send, self._end = send, end
 
     def send(self, payload: Payload) -> None:
         """Send a payload. A final one is dropped if the request has ended or was cancelled."""
         if isinstance(payload, FinalPayload) and self._end(self.id) is None:
             return
+        self.has_begun = self.has_begun or not isinstance(payload, Admitted)
         self._send(RequestOutput(self.id, payload))
 
     def fail(self, error: CoeldError) -> None:

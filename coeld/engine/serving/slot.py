@@ -50,6 +50,7 @@ from coeld.wire.ipc.commands import (
     SlotCommand,
     SlotRequest,
     WatchPeer,
+    WithdrawAnswer,
 )
 from coeld.wire.ipc.events import ContextChanged, GpuChanged, SendEvent, ShareRecall, SlotOpened
 from coeld.wire.ipc.failure import Failure
@@ -182,6 +183,8 @@ class EngineSlot:
                 self._calls.put(self._tend)
             case RunSelfTest():
                 self._calls.put(self._test)
+            case WithdrawAnswer(trace_id=trace_id):
+                self._calls.put(partial(self.jobs.withdraw, trace_id))
             case HandOver():
                 self._calls.put(lambda: self.model.scheduler.hand_over() if self.model else None)
             case _ if isinstance(command, SlotRequest):

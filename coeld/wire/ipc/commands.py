@@ -76,6 +76,13 @@ class Prepare(_Command, frozen=True, tag="prepare"):
     slot: int
 
 
+class WithdrawAnswer(_Command, frozen=True, tag="withdraw"):
+    """A relayed answer is to end with `Withdrawn`, unless its prefill has begun."""
+
+    slot: int
+    trace_id: int
+
+
 class HandOver(_Command, frozen=True, tag="hand_over"):
     """This device stops, so the answers for other members are to continue elsewhere."""
 
@@ -169,7 +176,7 @@ class CloseEncoder(_Command, frozen=True, tag="close_encoder"):
 
 
 SlotRequest = Generate | EmbedTexts | TokenizeText | TokenizePrompt | SpellTokens | DetokenizeText
-SlotCommand = SlotOrder | WatchPeer | Prepare | HandOver | AddRecall | SlotRequest
+SlotCommand = SlotOrder | WatchPeer | Prepare | HandOver | WithdrawAnswer | AddRecall | SlotRequest
 EngineCommand = (
     Ping
     | SetPaths

@@ -19,7 +19,14 @@ from coeld.engine.serving.text.tokenizer import Context
 from coeld.wire.ipc.commands import EmbedTexts, Generate, TokenizeText
 from coeld.wire.ipc.events import ChunksDone
 from coeld.wire.ipc.failure import Failure
-from coeld.wire.requests import Admitted, Done, GenerationRequest, OutputFormat, Relayed
+from coeld.wire.requests import (
+    Admitted,
+    Done,
+    GenerationRequest,
+    OutputFormat,
+    PromptProgress,
+    Relayed,
+)
 from lab.engines.span_devices import LOTS, PROMPT, A, B, gathered, table
 from lab.waiting import WAIT_S
 from tests.harness.job_engine import Engine
@@ -46,6 +53,24 @@ def test_only_a_request_that_was_admitted_waits_for_a_device(device) -> None:
     (admitted,) = (each.payload for each in sent if isinstance(each.payload, Admitted))
     asked.follow(replace(table([asked]), missing_bytes=70))
     assert (outcome(), outcome(admitted.prompt_crc)) == (Failure, Done)
+
+
+def test_only_a_request_whose_prefill_has_not_begun_is_withdrawn(engine) -> None:
+    scheduler, names = engine.model.scheduler, ["running", "given a place", "waiting", "staying"]
+    scheduler.active_max = 2
+    for trace_id, name in enumerate(names):
+        engine.start(
+            name, relayed=Relayed(context_tokens=512, image_pixels_max=0, trace_id=trace_id)
+        )
+        if not trace_id:
+            scheduler.turn()
+    for trace_id in range(3):
+        engine.jobs.withdraw(trace_id)
+    assert [each.id for each in scheduler.waiting] == ["staying"]
+    ends = [engine.end_of(name) for name in names]
+    assert [*map(type, ends)] == [Done, Failure, Failure, Done]
+    assert ends[1].type == ends[2].type == "Withdrawn"
+    assert {*engine.having(PromptProgress)} == {"running", "staying"}
 
 
 def schema(value: dict) -> OutputFormat:
