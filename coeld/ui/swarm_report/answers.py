@@ -82,6 +82,7 @@ def timing_of(answers: Sequence[BenchAnswer]) -> SwarmTiming:
     typical = sorted(answers, key=_decode)[len(answers) // 2].done
     acceptance, gain = draft_outcome(typical.decode_split, typical.decode_s)
     parts_s, steps = split_s(to_builtins(typical), "decode"), typical.completion_tokens - 1
+    token_ms = {name: round(1000 * took_s / steps, 2) for name, took_s in parts_s.items()}
     return SwarmTiming(
         prefill_tokens_per_s=middle(map(_prefill, answers)),
         decode_tokens_per_s=middle(map(_decode, answers)),
@@ -89,7 +90,10 @@ def timing_of(answers: Sequence[BenchAnswer]) -> SwarmTiming:
         predicted_decode=middle(each.predicted.decode for each in answers if each.predicted),
         draft_acceptance=round(acceptance, 2),
         draft_gain=round(gain, 2),
-        **{f"{name}_ms": round(1000 * took_s / steps, 2) for name, took_s in parts_s.items()},
+        compute_ms=token_ms["compute"],
+        waiting_ms=token_ms["waiting"],
+        network_ms=token_ms["network"],
+        overhead_ms=token_ms["overhead"],
     )
 
 
@@ -200,7 +204,7 @@ def _when_idle(asker: Asker, drill: Drill) -> BenchAnswer | str:
             if (obstacle := DrillObstacle.__members__.get(exc.code or "")) is None:
                 raise
             if obstacle is not DrillObstacle.BUSY:
-                return obstacle.value
+                return str(obstacle.value)
         else:
             return answer if answer.done.stalls else OLD_COORDINATOR
-    return DrillObstacle.BUSY.value
+    return str(DrillObstacle.BUSY.value)

@@ -62,7 +62,7 @@ def _settings(report: SwarmReport) -> Iterator[str]:
 
 def _layout(report: SwarmReport) -> str:
     def where(stages: Sequence[NumberedStage]) -> str:
-        devices = stages[0].devices
+        devices = sorted(stages[0].devices)
         layers = f"layers {stages[0].first} to {stages[-1].stop - 1}"
         return f"{layers} on {_named(devices)}{' together' * (len(devices) > 1)}"
 
@@ -235,7 +235,10 @@ def _drill(report: SwarmReport, drill: DrillResult) -> Iterator[str]:
         )
     backends = {device.hardware.backend for device in report.devices if device.hardware}
     if not drill.is_same_text and (backends != {"native"} or report.settings.used_gpu):
-        yield _text("Only the native kernels promise the same text: ONNX Runtime rounds otherwise.")
+        yield _text(
+            "Only the native kernels promise the same text. With ONNX Runtime, rounding depends on "
+            "the layout, which can change the choice between two equally likely tokens."
+        )
 
 
 def _hardware(report: SwarmReport) -> Iterator[str]:
