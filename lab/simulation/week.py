@@ -7,6 +7,7 @@ from typing import NamedTuple
 from coeld.agent.forwarding.choice import RequestOutline
 from coeld.sizing.facts import ModelDemand
 from lab.simulation.hidden_truth import shared_searches
+from lab.simulation.simulated import Device
 from lab.simulation.users import Crowd, Question, boards
 
 MINUTE_S, HOUR_S, DAY_S = 60, 3600, 86_400
@@ -103,6 +104,11 @@ class Site(Crowd):
             left_over=len(self.questions) + len(self.burst_replicas()),
         )
 
+    def _boot(self, device: Device) -> None:
+        """A daemon's heartbeats bring it all records within a second, but these are far rarer."""
+        self.start(device)
+        self.after(1, self.acquaint)
+
     def _happen(self, event: Happening) -> None:
         before = self._cost()
 
@@ -113,12 +119,12 @@ class Site(Crowd):
             self.keep_asking(event.number, CHAT, PAUSE_S, ENTRIES)
         elif event.kind == "reboot":
             self.crash(device := self.device(event.number))
-            self.after(REBOOT_S, self.start, device)
+            self.after(REBOOT_S, self._boot, device)
             self.after(AFTERMATH_S, lambda: self._reboots.append(self._cost().since(before)))
         else:
             for device in self.up():
                 self.crash(device, noticed=False)
-                self.after(POWER_CUT_S + self.rng.uniform(*BOOT_S), self.start, device)
+                self.after(POWER_CUT_S + self.rng.uniform(*BOOT_S), self._boot, device)
             self.after(POWER_CUT_S + AFTERMATH_S, count_power_cut)
 
     def _cost(self) -> Cost:
