@@ -188,7 +188,7 @@ def _put_planes(fmt: TileFormat, codes: NDArray[np.uint32], field: NDArray[np.ui
     for first, width in fmt.planes:
         words, used = codes, width
         if len(fmt.planes) > 1:
-            words = codes >> first
+            words = codes >> np.uint32(first)
             words &= 0x01010101 * ((1 << width) - 1)
         while used < 8:
             pairs = words.view("<u8")
