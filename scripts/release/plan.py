@@ -69,7 +69,7 @@ SOAK = script("soak", "scripts/soak" + sized(" --minutes 45", ""), 80, inputs=FA
 COMPUTE = suite("compute", "tests/native tests/sim", 90, prefix=YIELDING, packages=KERNEL_TOOLS)
 WEEK = script(
     "week",
-    f"{YIELDING}.venv/bin/python -m benchmarks week --days {sized(4, 7)}",
+    f"{YIELDING}.venv/bin/python -m benchmarks week",
     60,
     inputs=("benchmarks/__main__.py", "benchmarks/simulated/week.py"),
 )

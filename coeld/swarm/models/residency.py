@@ -246,7 +246,8 @@ class Residency:
         """Return whether this device is paused and alone, and could serve an idle model."""
         if records[1:] or not records[0].sparing or not self.is_idle(name):
             return False
-        return name in self.models and not missing_bytes(self.models[name], records)
+        model = self.models.get(name or "")
+        return model is not None and not missing_bytes(model, records)
 
     def shares(self, records: Sequence[DeviceRecord]) -> dict[int, int]:
         """Divide this device's budget by slot. The result is empty if one model has it all."""
