@@ -18,7 +18,7 @@ from coeld.swarm.deployment.structures import Structures
 from coeld.wire.layout import Block, Layout, Standing, ranks, stages
 
 
-class Draft(NamedTuple):
+class StageDraft(NamedTuple):
     """Describes one stage. It may have no devices left, or no layers yet."""
 
     layers: int
@@ -52,13 +52,13 @@ class Mending:
             if by_speed := self._builder.by_speed(structure):
                 yield by_speed
 
-    def _drafts(self) -> Iterator[Sequence[Draft]]:
+    def _drafts(self) -> Iterator[Sequence[StageDraft]]:
         """Yield what remains of the stages, and then some ways to use the free devices."""
         free, remains = self._able, []
         for stage in self._stages:
             group = self._connected(tuple(node for node in ranks(stage) if node in free))
             free = [node for node in free if node not in group]
-            remains.append(Draft(len(stage[0].layers), group))
+            remains.append(StageDraft(len(stage[0].layers), group))
         yield remains
         refilled, free = self._refilled(remains, free)
         yield refilled
@@ -79,8 +79,8 @@ class Mending:
         return max(self._structures.islands(group), key=len)
 
     def _refilled(
-        self, drafts: Sequence[Draft], free: Sequence[NodeId]
-    ) -> tuple[list[Draft], list[NodeId]]:
+        self, drafts: Sequence[StageDraft], free: Sequence[NodeId]
+    ) -> tuple[list[StageDraft], list[NodeId]]:
         """Give each vacant place to the fastest free device. Also return those that stay free."""
         found, left = [], [*free]
         for stage, (layers, group) in zip(self._stages, drafts, strict=True):
@@ -89,10 +89,12 @@ class Mending:
                 if node not in group and (successor := next(able, None)):
                     group = (*group[:at], successor, *group[at:])
                     left.remove(successor)
-            found.append(Draft(layers, group))
+            found.append(StageDraft(layers, group))
         return found, left
 
-    def _with_larger_groups(self, drafts: Sequence[Draft], nodes: Sequence[NodeId]) -> list[Draft]:
+    def _with_larger_groups(
+        self, drafts: Sequence[StageDraft], nodes: Sequence[NodeId]
+    ) -> list[StageDraft]:
         """Add each device to the smallest group, in the middle, which moves the fewest lots."""
         found = [*drafts]
         for node in nodes:
@@ -100,20 +102,22 @@ class Mending:
             for at, (layers, group) in order:
                 if self._can_join(group, node):
                     middle = len(group) // 2
-                    found[at] = Draft(layers, (*group[:middle], node, *group[middle:]))
+                    found[at] = StageDraft(layers, (*group[:middle], node, *group[middle:]))
                     break
         return found
 
-    def _with_further_stages(self, drafts: Sequence[Draft], groups: Sequence[Group]) -> list[Draft]:
+    def _with_further_stages(
+        self, drafts: Sequence[StageDraft], groups: Sequence[Group]
+    ) -> list[StageDraft]:
         """Spread new stages evenly among the busiest ones."""
         found, times = [*drafts], [*map(self._time, drafts)]
         busiest = [at for at, time in enumerate(times) if time == max(times)]
         for number, group in reversed([*enumerate(groups)]):
             at = busiest[((2 * number + 1) * len(busiest) - 1) // (2 * len(groups))]
-            found.insert(at + 1, Draft(0, group))
+            found.insert(at + 1, StageDraft(0, group))
         return found
 
-    def _relieved(self, drafts: Sequence[Draft]) -> Iterator[list[Draft]]:
+    def _relieved(self, drafts: Sequence[StageDraft]) -> Iterator[list[StageDraft]]:
         """Yield the stages once all have room, and again whenever the busiest has become faster."""
         counts = [each.layers for each in drafts]
         speeds = [self._speed(each.group) for each in drafts]
@@ -134,7 +138,7 @@ class Mending:
             counts[giver] -= 1
             counts[min(takers, key=lambda at: (abs(at - giver), time(at, 1)))] += 1
 
-    def _outline(self, drafts: Sequence[Draft]) -> Outline:
+    def _outline(self, drafts: Sequence[StageDraft]) -> Outline:
         """An unchanged group keeps its shares, and the others divide their layers by speed."""
 
         def weights(group: Group) -> Mapping[NodeId, float]:
@@ -148,11 +152,11 @@ class Mending:
     def _speed(self, group: Group) -> int:
         return sum(self._devices[node].work for node in group)
 
-    def _time(self, draft: Draft) -> float:
+    def _time(self, draft: StageDraft) -> float:
         return draft.layers / self._speed(draft.group) if draft.group else math.inf
 
 
-def _groups(drafts: Sequence[Draft]) -> tuple[Group, ...]:
+def _groups(drafts: Sequence[StageDraft]) -> tuple[Group, ...]:
     return tuple(each.group for each in drafts if each.group)
 
 

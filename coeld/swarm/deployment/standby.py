@@ -25,7 +25,7 @@ STAGES_MAX: Final = 3
 """At most this many stages replace one pipeline stage, since each costs a call."""
 
 
-class Held(NamedTuple):
+class PresentLots(NamedTuple):
     """Describes a device's lots in the present layout."""
 
     share: LotSet
@@ -63,15 +63,17 @@ def standby_for(
     return tuple(found)
 
 
-def _held(fleet: Fleet, present: Layout, owned: Mapping[NodeId, LotSet]) -> dict[NodeId, Held]:
+def _held(
+    fleet: Fleet, present: Layout, owned: Mapping[NodeId, LotSet]
+) -> dict[NodeId, PresentLots]:
     demand = fleet.demand
     before = shares(present.primary, demand.experts)
     standby = shares(chain(*present.standby), demand.experts)
 
-    def held(node: NodeId) -> Held:
+    def held(node: NodeId) -> PresentLots:
         size = demand.bytes_of(owned.get(node, 0) | standby.get(node, 0))
         in_memory = size <= fleet.devices[node].memory_bytes
-        return Held(before.get(node, 0), standby.get(node, 0), in_memory)
+        return PresentLots(before.get(node, 0), standby.get(node, 0), in_memory)
 
     return {node: held(node) for node in fleet.devices.keys() & present.devices}
 
@@ -118,7 +120,7 @@ def _divided(
     block: Block,
     nodes: Sequence[NodeId],
     spare: Mapping[NodeId, int],
-    held: Mapping[NodeId, Held],
+    held: Mapping[NodeId, PresentLots],
 ) -> tuple[Block, ...]:
     """Divide the block by speed among the fastest few devices that have room. Return no parts if
     they have too little."""
