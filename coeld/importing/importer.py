@@ -55,18 +55,16 @@ def import_checkpoint(
     repair: bool = False,
     vision: VisionImport | None = None,
     draft_head: DraftHeadImport | None = None,
-    words: Vocabulary | None = None,
+    words: Vocabulary | None = None,  # the checkpoint's, if the caller has read it already
 ) -> Manifest:
     """Install a checkpoint under `name`; with `update`, as the next version of the model of that
-    name, if there is one. With `repair`, only write the blobs, and raise NothingToInstall. `words`
-    is the checkpoint's vocabulary, if the caller has read it already.
+    name, if there is one. With `repair`, only write the blobs, and raise NothingToInstall.
 
     Raises ModelError (name taken or impossible, store busy), BadModelFile, UnsupportedModel,
     DiskFull. Whatever stops it, no manifest is left, and the next call goes on.
     """
     with store.lock():
-        before = require_new(store, name, update or repair)
-        precision = precision or Precision()
+        before, precision = require_new(store, name, update or repair), precision or Precision()
         plan, builder = plan_import(checkpoint, precision)
         words = words or checkpoint.vocabulary(plan.shape.vocab) or NO_WORDS
         progress(0, checkpoint.bytes, "checking the source")
