@@ -192,7 +192,8 @@ class DeliveredLinks:
         return is_news
 
     def update(self, now: float) -> None:
-        """Begin or end a trial, and advertise the links."""
+        """Begin or end a trial, and advertise the links. A link's first correction is urgent: after
+        a power cut, the first round would otherwise take the link to be as fast as its probes."""
         me, *others = present = self._perception.present()
         deliveries = [each.link_delivery for each in others if each.link_delivery]
         if not (deliveries or self._links or self._corrected or me.link_delivery):
@@ -203,13 +204,14 @@ class DeliveredLinks:
         own = self._delivery(peers)
         usual = NO_LINK_DELIVERY if own.is_on_trial else _usual([own, *deliveries])
         offers = ((node, self._offer(node, usual)) for node in peers)
+        before = self._corrected
         self._corrected = {node: link for node, link in offers if link != self._probe(node)}
         self.due = (
             now + WORKING_S if _works(present) and (self._corrected or own.is_on_trial) else NEVER
         )
         delivery = None if own == NO_LINK_DELIVERY else own
         record = updated(me, links=self._gossiped(), link_delivery=delivery)
-        self._perception.advertise(record, urgent=False)
+        self._perception.advertise(record, urgent=bool(self._corrected.keys() - before.keys()))
 
     def _update_trial(self, present: Sequence[DeviceRecord], others_try: bool, now: float) -> None:
         working = {node for node, link in self._links.items() if now < link.worked_at + WORKING_S}
