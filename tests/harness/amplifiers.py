@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any
 
+from coeld.wire.bench import SCORED_TOKENS_MAX
+
 Bodies = Callable[[Random], Iterator[Any]]
 
 MARKUP = (
@@ -34,6 +36,13 @@ def refused(rng: Random) -> Iterator[Any]:
 def names(rng: Random) -> Iterator[Any]:
     name = rng.choice("\0😀") * 30_000
     yield dict.fromkeys(("model", "source", "destination", "from", "add", "name"), name)
+
+
+def bench(rng: Random) -> Iterator[Any]:
+    ask = {"model": "tiny", "prompt": [1], "tokens": SCORED_TOKENS_MAX, "is_scored": True}
+    yield ask
+    yield ask | {"tokens": 4000}
+    yield ask | {rng.choice(("prompt", "dictated")): [1] * rng.randrange(50_000, 100_000)}
 
 
 def markdown(rng: Random) -> Iterator[Any]:
@@ -138,7 +147,7 @@ def _each(method: str, paths: str, bodies: Bodies) -> dict[str, Bodies]:
 
 ROUTES: dict[str, Bodies] = {
     **_each("GET", "/ /page/member /page/{name} /metrics /status /healthz /keys", nothing),
-    **_each("GET", "/auction /gossip /health /v1/health /props", nothing),
+    **_each("GET", "/auction /bench /gossip /health /v1/health /props", nothing),
     **_each("GET", "/v1/models /v1/models/{name:path} /v1/responses/{id}", nothing),
     **_each("GET", "/api/tags /api/ps /api/version /catalogue /catalogue/fits", nothing),
     "DELETE /v1/responses/{id}": nothing,
@@ -158,6 +167,7 @@ ROUTES: dict[str, Bodies] = {
     "POST /v1/responses": responses,
     "POST /api/chat": tools,
     "POST /api/generate": generate,
+    "POST /bench": bench,
     "POST /markdown": markdown,
     "POST /formula": formula,
 }
