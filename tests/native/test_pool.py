@@ -22,12 +22,12 @@ print(len(workers))
 """
 NEW_THREADS = """
 import psutil
-from coeld.engine.worker.timing import _as_session, _layer
+from coeld.engine.worker.timing import _as_session, _layer, _levels
 from coeld.engine.model.threads import use_threads
 from coeld.engine.worker.thread_pool import start_pool
 before = psutil.Process().num_threads()
 use_threads(3)
-_as_session(_layer()[0])
+_as_session(_layer(_levels())[0])
 print(psutil.Process().num_threads() - before)
 start_pool(3)
 print(psutil.Process().num_threads() - before)
