@@ -217,7 +217,7 @@ def test_bytes_that_are_no_http_harm_nobody(device: Device) -> None:
     assert device.request("GET", "/healthz")[1] == {"ok": True, "model": True}
 
 
-@pytest.mark.parametrize("fault", ["crash", "babble"])
+@pytest.mark.parametrize("fault", ["crash", pytest.param("babble", marks=pytest.mark.slow)])
 def test_an_answer_fails_if_its_engine_keeps_dying_for_no_known_reason(tmp_path, fault) -> None:
     with serving_device(tmp_path) as one:
         status, answer = one.request("POST", "/v1/chat/completions", chat(fault))

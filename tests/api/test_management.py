@@ -87,6 +87,7 @@ def test_ollamas_client_pulls_uses_and_deletes_a_model(device: Device) -> None:
         assert refusal.value.status_code == 404
 
 
+@pytest.mark.slow
 def test_a_pull_shows_that_it_waits_for_the_hub(device: Device, hub: Hub, page: Page) -> None:
     hub.faults["model.safetensors"] = "down"
     with ollama.Client(URL) as client:

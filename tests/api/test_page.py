@@ -310,6 +310,7 @@ def test_the_ring_shows_the_measured_speed_during_an_answer(
     assert page.text_content("#speed") == "8.7"
 
 
+@pytest.mark.slow
 def test_the_list_of_devices_has_the_states_of_coeld_status(url: str, page: Page) -> None:
     status: dict[str, object] = {}
     page.route("**/status*", lambda route: route.fulfill(json=status))

@@ -109,6 +109,7 @@ def test_a_device_that_is_too_busy_for_status_keeps_its_answer(pair: Pair, page:
     assert "requests" not in pair.shed.status()["api"]
 
 
+@pytest.mark.slow
 def test_a_fallback_starts_an_interrupted_answer_over(pair: Pair, page: Page) -> None:
     def chunk(model: str, text: str, **more: object) -> str:
         fields = {"model": model, "choices": [{"delta": {"content": text}}]} | more
@@ -125,6 +126,7 @@ def test_a_fallback_starts_an_interrupted_answer_over(pair: Pair, page: Page) ->
     assert "small, 1 tokens" in page.text_content(".reply")
 
 
+@pytest.mark.slow
 def test_an_outdated_address_is_not_contacted(pair: Pair, page: Page) -> None:
     """Another machine may have that address by now, and would get the page's key."""
     ask(page, "Hm ponder")

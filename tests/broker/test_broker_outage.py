@@ -40,6 +40,7 @@ def names_the_setting(status: dict[str, Any]) -> bool:
     return "remove `brokers_only = true`" in status["verdict"]["advice"]
 
 
+@pytest.mark.slow
 def test_members_meet_without_their_broker_unless_one_forbids_it(tmp_path: Path, capsys) -> None:
     broker = Mosquitto(tmp_path)
     attic, kitchen = pair(tmp_path, broker.url)

@@ -65,6 +65,7 @@ async def overheard(port: int, begin: Callable[[], object]) -> list[tuple[str, b
         return heard
 
 
+@pytest.mark.slow
 def test_the_documented_access_list_serves_home_assistant_and_the_switch_hides_all_names(
     tmp_path: Path,
 ) -> None:

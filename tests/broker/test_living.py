@@ -42,6 +42,7 @@ def device_in(folder: Path, key: str = "", port: int = 0, **swarm: Any) -> Devic
     return Device(folder, folder / "store", network=network, swarm=swarm)
 
 
+@pytest.mark.slow
 def test_a_pause_is_told_to_the_others_and_outlasts_a_restart(
     tmp_path: Path, coeld: Command
 ) -> None:

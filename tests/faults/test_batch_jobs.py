@@ -87,6 +87,7 @@ def start(devices, encoder: str) -> None:
     driver.start(devices)
 
 
+@pytest.mark.slow
 def test_a_question_passes_a_batch_that_outlives_a_device(tiny_gguf, tmp_path) -> None:
     import_file(store := Store(tmp_path / "store"), tiny_gguf, "tiny")
     source = write_encoder(tmp_path / "bert")

@@ -53,6 +53,7 @@ def attempts(device: Device) -> int:
     return device.log.count("installing tiny from")
 
 
+@pytest.mark.slow
 def test_three_devices_that_boot_together_download_a_model_once(
     hub: Hub, tiny_gguf: Path, tmp_path: Path
 ) -> None:

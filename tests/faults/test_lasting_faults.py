@@ -41,6 +41,7 @@ def blamed(devices, *conditions: str) -> set[str]:
     return {names.get(node, node) for _at, node, found, _why in rows if found in conditions}
 
 
+@pytest.mark.slow
 def test_a_spinning_coordinator_is_replaced_and_then_named_for_dying(group) -> None:
     faulty, entry, third = group
     expected = Chat(entry, "A story", 60).finish().text

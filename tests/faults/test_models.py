@@ -364,6 +364,7 @@ def test_coeld_model_rm_waits_for_answers(tmp_path: Path) -> None:
         assert (removal.wait(60), store.names()) == (0, [])
 
 
+@pytest.mark.slow
 def test_idle_models_close_and_their_workload_is_remembered(tmp_path, tiny_store: Store) -> None:
     store = linked(tiny_store, tmp_path / "store")
     coeld("model", "add", write_encoder(tmp_path / "mpnet", "mpnet"), "--store", store.root)

@@ -88,6 +88,7 @@ def answered_by(device: Daemon, **fields: object) -> str:
     return reply["model"]
 
 
+@pytest.mark.slow
 def test_each_request_gets_the_best_model_that_can_take_it(tmp_path: Path, capsys) -> None:
     store = Store(tmp_path / "store")
     models = {"large": {"width": 16384, "context": 256}, "small": {}, "closed": {"seed": 1}}

@@ -86,6 +86,7 @@ def test_the_card_holds_a_process_until_its_stall_ends(slow, direction, command)
     assert process.wait(30) == 0
 
 
+@pytest.mark.slow
 def test_a_new_key_is_shown_only_once_it_is_saved_and_heartbeats_go_on(slow, tmp_path) -> None:
     a, _b = devices = pair(tmp_path)
     slow.hold(a)

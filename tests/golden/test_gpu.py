@@ -175,6 +175,7 @@ def test_auto_converts_weights_for_one_batch_only_if_that_costs_less_than_their_
         assert (model.gpu.status.state, model.gpu.traffic.runs > 0) == ("active", is_used)
 
 
+@pytest.mark.slow
 def test_the_gpu_agrees_with_the_avx2_kernels_too(moe, request) -> None:
     model = opened(*moe)
     request.addfinalizer(lambda: native.use(None))

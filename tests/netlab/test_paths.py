@@ -51,6 +51,7 @@ def keep_asking(home: Home, text: str) -> None:
         assert home.b.answer().text == text
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 def test_weights_and_activations_take_the_cable_and_an_answer_outlasts_it(home: Home) -> None:
     wifi, cable = wifi_and_cable(home)

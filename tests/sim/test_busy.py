@@ -108,6 +108,7 @@ def test_a_needed_rank_does_less_at_once_and_holds_less_only_while_that_lasts():
     assert (lots(busy), idle.table.works) == (even, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(range(9), quick=1))
 def test_a_day_of_one_minute_bursts_moves_nothing(seed):
     world, rng = swarm_of(4, (0.7, 0.4, 0.3)[seed % 3], seed=seed), Random(seed)
