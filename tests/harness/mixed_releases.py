@@ -1,10 +1,12 @@
 """Runs real daemons of different releases in one swarm."""
 
+import json
 import os
 import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
 from typing import Self
 
@@ -34,6 +36,7 @@ class ReleaseDevice(FaultyDevice):
 
     def start(self, command: Sequence[str | Path] = (), folder: Path | None = None) -> Self:
         self.loop_guard = Daemon.loop_guard if self.release == ROOT else None
+        self._keep_calibration()
         return super().start(command, folder or self.release)
 
     def switch_to(self, release: Path) -> None:
@@ -52,8 +55,20 @@ class ReleaseDevice(FaultyDevice):
         paths = (each.path for child in self.children() for each in child.memory_maps())
         return next(Path(path).parents[4] for path in paths if path.endswith("/_kernels.so"))
 
+    def _keep_calibration(self) -> None:
+        """An engine would drop speeds that other kernels have measured."""
+        stored = json.loads((path := self.state / "calibration.json").read_text())
+        stored["depends_on"]["build"] = kernels_build(self.release)
+        path.write_text(json.dumps(stored))
+
     def _in_release(self, path: str) -> str:
         return str(self.release / Path(path).relative_to(ROOT))
+
+
+@cache
+def kernels_build(release: Path) -> str:
+    code = "from coeld.engine.serving.bench.calibrate import processor; print(processor()['build'])"
+    return subprocess.check_output([sys.executable, "-c", code], cwd=release, text=True).strip()
 
 
 def baseline() -> Path:
