@@ -98,7 +98,9 @@ def test_work_leaves_a_device_at_six_tenths_of_its_speed_and_comes_back(
         said = " ".join(capsys.readouterr().out.split())
         assert f"{slow.name} has delivered {slow_percent} % in decode" in said
         assert "tok/s measured" in said
-        assert all(each["speed_percent"] == 100 for each in slow.wait()["node"]["members"])
+        members = slow.wait()["node"]["members"]
+        paces = {each["name"]: (each["speed_percent"], each["busy"]) for each in members}
+        assert paces == {device.name: (100, False) for device in devices}
 
         slow.lab.equip(slow.name, Machine(SPEED))
         wait_s = 2 * (WORKING_S + TRIAL_WAITS_S[0])
