@@ -21,7 +21,8 @@ from coeld.host.tcp import tcp_info
 from coeld.wire.requests import TokensSent
 
 POLL_S: Final = 0.002
-INTERVAL_S_MIN, INTERVAL_S_MAX = 0.05, 0.25
+INTERVAL_S_MIN: Final = 0.05
+INTERVAL_S_MAX: Final = 0.25
 WRITES_PER_S: Final = 40
 """All coordinators together aim to write to an entry at this rate."""
 QUEUED_BYTES_MAX: Final = 64 << 10
