@@ -19,6 +19,8 @@ from coeld.sizing.readings import NO_READINGS, Readings
 
 CHUNK_TOKENS: Final = 128
 """A batch has this many tokens of a prompt in a pipeline, and otherwise at least as many."""
+SMALL_CHUNKS: Final = 64, 32, 16
+"""A pipeline may divide a short prompt into these chunks instead."""
 EXPERT_ROWS: Final = 16
 """A single stage's chunk gives each expert at least so many tokens: with fewer, reading its weights
 takes longer than multiplying them."""
@@ -384,6 +386,11 @@ class ModelDemand:
     def chunk_tokens(self) -> int:
         """Return the fewest tokens of a prompt in one batch, where one stage has all layers."""
         return max(CHUNK_TOKENS, EXPERT_ROWS * self.experts // self.used)
+
+    @property
+    def has_small_chunks(self) -> bool:
+        """Return False if the experts get too few tokens even of a pipeline's usual chunk."""
+        return self.chunk_tokens <= CHUNK_TOKENS
 
     def overhead_bytes(self, asked: bool = False) -> int:
         """Return what an engine and its worker take beside weights and KV cache; if it is asked,

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from coeld.engine.model.native import structs
 from coeld.host.cpu.contention import ThreadTimes, runnable_between, thread_times
-from coeld.sizing.facts import ModelDemand
+from coeld.sizing.facts import CHUNK_TOKENS, SMALL_CHUNKS, ModelDemand
 from coeld.sizing.sections import (
     PIPELINE_PERCENT,
     layer_work_ns,
@@ -47,7 +47,8 @@ WORK_MIN: Final = 8_000_000
 """A row with fewer bytes or multiply-adds measures the caches and the calls, not the kernels."""
 PROMPT_ROWS_MIN: Final = 64
 EXPERT_ROWS_MIN: Final = 8
-"""With fewer rows in a pass or for each expert, a prompt waits for memory, not for arithmetic."""
+"""With fewer rows in a pass or for each expert, a prompt waits for memory, not for arithmetic.
+Only the small chunks of a pipeline count then, because they may be all that it computes."""
 FURTHER_ROWS_SHARE_MAX: Final = 0.15
 """A pass of several answers or drafts shows the decode speed if the arithmetic of its further rows
 should take at most this share of the time for reading its weights."""
@@ -79,8 +80,11 @@ class PassMeter:
         self._layers, self._ranks = len(layers), ranks
         self._bytes = row_bytes(demand, layers)
         self._multiply_adds = row_multiply_adds(demand, layers, ranks)
-        self._prompt_rows = max(PROMPT_ROWS_MIN, EXPERT_ROWS_MIN * demand.experts // demand.used)
-        self._prompt_percent = PIPELINE_PERCENT if len(layers) < demand.layers else 100
+        is_pipeline = len(layers) < demand.layers
+        self._has_small_chunks = is_pipeline and demand.has_small_chunks
+        whole_rows = max(PROMPT_ROWS_MIN, EXPERT_ROWS_MIN * demand.experts // demand.used)
+        self._prompt_rows = min(SMALL_CHUNKS) if self._has_small_chunks else whole_rows
+        self._prompt_percent = PIPELINE_PERCENT if is_pipeline else 100
 
     def timed(
         self, args: structs.Pass, rows: int, is_decode: bool, busy_ns: int, calibrated: Calibrated
@@ -93,14 +97,24 @@ class PassMeter:
         fixed_ns = self._layers * (layer_work_ns(cut_us) + 2 * sending_ns(cut_us, self._ranks))
         took_ns = weights_ns - min(weights_ns // 2, fixed_ns)
         work = self._multiply_adds.total(rows, shards, args.neuron_rows)
-        if not is_decode:
-            took_ns = took_ns * 100 // self._prompt_percent
-            return TimedPass(work, took_ns, shows_prefill=work >= rows * WORK_MIN)
         read_bytes = self._bytes.total(1, shards, args.neuron_rows - args.reusing_rows)
+        reading = calibrated.multiply_adds_per_byte * read_bytes
+        if not is_decode:
+            shows_prefill = work >= rows * WORK_MIN
+            if self._has_small_chunks and rows < CHUNK_TOKENS:
+                work *= _small_chunk_factor(work, reading, rows)
+            return TimedPass(work, took_ns * 100 // self._prompt_percent, False, shows_prefill)
         further = self._multiply_adds.total(rows - 1, shards, args.reusing_rows)
-        if further > FURTHER_ROWS_SHARE_MAX * calibrated.multiply_adds_per_byte * read_bytes:
+        if further > FURTHER_ROWS_SHARE_MAX * reading:
             return TimedPass(work, took_ns)
         return TimedPass(read_bytes, took_ns, shows_decode=read_bytes >= WORK_MIN)
+
+
+def _small_chunk_factor(work: float, reading: float, rows: int) -> float:
+    """Return a row's time in a small chunk, divided by its time in the usual one, which reads the
+    weights less often. This inverts coeld.swarm.deployment.chunks. `reading` counts the
+    multiply-adds that would take as long as reading the weights."""
+    return (work + reading) / (work + reading * rows / CHUNK_TOKENS)
 
 
 @dataclass

@@ -272,6 +272,7 @@ class Rank:
         images = [np.array(each.images, np.int64) if each.images else None for each in segments]
         described = [*map(self._extend, segments, images)]
         rows, waits = sum(len(each.keys) for each in segments), self._local.waits
+        began_ns = time.monotonic_ns()
         if self._mesh:
             args = self._mesh.begin(held, batch.error, waits.wait_for(rows, batch.trial))
             args.tight = batch.tight
@@ -283,7 +284,6 @@ class Rank:
         inputs = self._inputs(batch, hidden, described)
         paging = self._local.offloader.paging if held.on_disk & self._lots else _all_resident
         is_decode = sum(each.outputs for each in segments) == rows and not batch.unscored
-        began_ns = time.monotonic_ns()
         with paging(rows if is_decode else 0) as pager:
             args.pager = pager
             out = (self._run_halves if split else self._run_layers)(self._front, inputs, args)

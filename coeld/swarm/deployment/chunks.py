@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from coeld.ids import NodeId
-from coeld.sizing.facts import CHUNK_TOKENS
+from coeld.sizing.facts import CHUNK_TOKENS, SMALL_CHUNKS
 from coeld.swarm.deployment.cost import CostModel
 from coeld.swarm.deployment.fleet import Fleet, fleet_of
 from coeld.swarm.snapshot import Swarm
@@ -21,15 +21,14 @@ from coeld.wire.routes import ChunkSizes, chunk_for
 
 PROMPT_TOKENS: Final = 32, 64, 128, 256, 512, 1024
 """A chunk is chosen for prompts of up to each of these lengths. Longer ones fill any pipeline."""
-SMALL_CHUNKS: Final = 64, 32, 16
 GAIN_PERCENT: Final = 10
 """A small chunk must be predicted to be this much faster."""
 
 
 def chunk_sizes(fleet: Fleet, route: Sequence[StageBlocks], coordinator: NodeId) -> ChunkSizes:
     """Return the best chunk for each of PROMPT_TOKENS. Return nothing for a single stage, and for a
-    model whose experts get too few tokens even of the usual chunk."""
-    if len(route) == 1 or fleet.demand.chunk_tokens > CHUNK_TOKENS:
+    model without small chunks."""
+    if len(route) == 1 or not fleet.demand.has_small_chunks:
         return ()
     model, found = CostModel(fleet, roofline=False), []
     for tokens in PROMPT_TOKENS:

@@ -13,6 +13,8 @@ from coeld.engine.model.work_speed import (
     WorkSpeed,
 )
 from coeld.host.cpu.contention import RunnableTime
+from coeld.sizing.facts import CHUNK_TOKENS, SMALL_CHUNKS
+from coeld.sizing.sections import PIPELINE_PERCENT
 from coeld.swarm.deployment.cost import CostModel
 from coeld.swarm.deployment.fleet import Fleet, FleetDevice
 from coeld.wire.layout import Block, alone
@@ -105,6 +107,27 @@ def test_what_the_cost_model_adds_for_a_pipeline_is_not_learned_as_well():
     assert 1000 * timed.work / timed.took_ns == pytest.approx(device.row_mb_per_s, rel=0.02)
 
 
+@pytest.mark.parametrize("rows", SMALL_CHUNKS)
+@pytest.mark.parametrize("share", [0.5, 1])
+def test_a_pipelines_small_chunk_shows_the_speed_that_predicts_its_time(rows, share):
+    """The device has `share` of its calibrated speeds."""
+    demand = granite()
+    device = FleetDevice(10**12, round(share * 10_000), round(share * 80_000), cut_us=0)
+    fleet, half = Fleet(demand, {A: device}), demand.layers // 2
+    stage = (Block(A, 0, half, 0, half * demand.experts),)
+    small_ns, usual_ns = (
+        sum(CostModel(fleet, roofline=False).stage(stage, n)) for n in (rows, CHUNK_TOKENS)
+    )
+    whole_ns = sum(CostModel(fleet).stage(stage, CHUNK_TOKENS)) * PIPELINE_PERCENT // 100
+    neurons = neurons_of(demand) // 2
+    args = structs.Pass(own_shards=1, shards_seen=1, neuron_rows=rows * neurons)
+    args.reusing_rows = args.neuron_rows - neurons * demand.experts // demand.used
+    busy_ns = whole_ns * small_ns // usual_ns
+    timed = PassMeter(demand, range(half), 1).timed(args, rows, False, busy_ns, Calibrated(0, 8))
+    assert timed.shows_prefill
+    assert 1000 * timed.work / timed.took_ns == pytest.approx(device.row_mb_per_s, rel=0.02)
+
+
 def test_what_the_cost_model_adds_for_sending_is_not_learned_as_well():
     demand, nodes = qwen(), [A, B, C]
     devices = dict.fromkeys(nodes, FleetDevice(10**12, 10_000, cut_us=600))
@@ -145,9 +168,12 @@ def test_a_batch_shows_the_decode_speed_unless_its_arithmetic_could_be_taken_for
     assert 3 in shown or multiply_adds_per_byte < 10
 
 
-def test_a_short_prompt_shows_no_speed():
+@pytest.mark.parametrize(
+    ("demand", "layers", "rows"), [(granite(), 24, 20), (granite(), 12, 15), (qwen(), 12, 64)]
+)
+def test_a_short_prompt_shows_no_speed(demand, layers, rows):
     args = structs.Pass(neuron_rows=10**6, own_shards=1, shards_seen=1)
-    assert PassMeter(granite(), range(24), 1).timed(args, 20, False, 10**8, Calibrated()) is None
+    assert PassMeter(demand, range(layers), 1).timed(args, rows, False, 10**8, Calibrated()) is None
 
 
 def test_a_batch_of_equal_answers_reads_the_weights_of_one(device, monkeypatch):
