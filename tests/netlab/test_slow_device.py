@@ -87,8 +87,8 @@ def test_work_leaves_a_device_at_six_tenths_of_its_speed_and_comes_back(
     with swarm_in_lab(tmp_path, [2000] * 3, "wifi", driver.GRANITE, **options) as devices:
         drain(devices)
         slow = devices[0]
-        assert answered_by(slow) == slow.name
         slow.lab.equip(slow.name, Machine(0.6 * SPEED))
+        assert answered_by(slow) == slow.name
         ask_until(lambda name: name != slow.name, "the slow device keeps its work", 300, 15)
         ask_until(lambda _: any(map(decode_percent, devices[1:])), "no other is measured", 120)
         slow_percent = decode_percent(slow)
