@@ -11,31 +11,40 @@ from coeld.planning.fleet import swarm_machines
 from coeld.planning.forecast import Workload, node_of, planned_fleet
 from coeld.sizing.facts import ModelDemand
 from coeld.swarm.deployment.chunks import chunk_gain
-from coeld.swarm.deployment.cost import CostModel
+from coeld.swarm.deployment.cost import Cost, CostModel
 from coeld.wire.layout import Block, StageBlocks, alone
 from coeld.wire.status import DaemonStatus
 from coeld.wire.status_node import RoutesStatus
 
 
-def predicted(status: DaemonStatus, demand: ModelDemand, prompt: int, tokens: int) -> list[float]:
-    """Return the tokens per second of that device alone with enough memory, and of its route. An
-    answer of one token stands for prefill."""
-    machines, routes = swarm_machines(status), status.node.routes
-    names = {machine.node: node_of(at) for at, machine in enumerate(machines)}
-    me = names[status.node.me]
-    fleet = replace(planned_fleet(demand, machines, Workload()), miss_exponent=routes.miss_exponent)
+class Predictor:
+    """Predicts from one device's status, with that device as the coordinator."""
 
-    def speed(route: tuple[StageBlocks, ...], offloading: bool) -> float:
-        model = CostModel(fleet, offloading, prompt)
-        if tokens > 1:
-            return 1e9 / sum(model.token(route, me))
-        gain = 1 if offloading else chunk_gain(fleet, route, me, prompt)
-        return 1e9 * prompt * gain / model.prompt_ns(route, me, prompt)
+    def __init__(self, status: DaemonStatus, demand: ModelDemand) -> None:
+        machines, routes = swarm_machines(status), status.node.routes
+        names = {machine.node: node_of(at) for at, machine in enumerate(machines)}
+        fleet = planned_fleet(demand, machines, Workload())
+        self._fleet = replace(fleet, miss_exponent=routes.miss_exponent)
+        self._me, self._route = names[status.node.me], _route(routes, names)
+        self._offloading = routes.offload_slowdown > 1
 
-    return [
-        speed(alone(me, demand.layers, demand.experts), False),
-        speed(_route(routes, names), routes.offload_slowdown > 1),
-    ]
+    def token(self, prompt: int) -> Cost:
+        return CostModel(self._fleet, self._offloading, prompt).token(self._route, self._me)
+
+    def speeds(self, prompt: int, tokens: int) -> list[float]:
+        """Return the tokens per second of the device alone with enough memory, and of its route. An
+        answer of one token stands for prefill."""
+        fleet, me = self._fleet, self._me
+
+        def speed(route: tuple[StageBlocks, ...], offloading: bool) -> float:
+            model = CostModel(fleet, offloading, prompt)
+            if tokens > 1:
+                return 1e9 / sum(model.token(route, me))
+            gain = 1 if offloading else chunk_gain(fleet, route, me, prompt)
+            return 1e9 * prompt * gain / model.prompt_ns(route, me, prompt)
+
+        whole = alone(me, fleet.demand.layers, fleet.demand.experts)
+        return [speed(whole, False), speed(self._route, self._offloading)]
 
 
 def _route(routes: RoutesStatus, names: dict[NodeId | None, NodeId]) -> tuple[StageBlocks, ...]:

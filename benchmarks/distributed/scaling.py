@@ -7,7 +7,8 @@ The engines have default settings, so ranks also copy their KV caches to their s
 
 With --use, each swarm first answers for that long, so that its devices correct their speeds and
 links, which takes one to two minutes. With --leave, one device is then switched off, and a second
-row compares the new layout with the prediction from before it has run.
+row compares the new layout with the prediction from before it has run. The parts of a decoded
+token's time, predicted and measured, go to the standard error.
 
 With --against, each swarm answers by turns with one of another installed checkout instead, and the
 table has its speeds over that one's. Every phase is then repeated.
@@ -26,7 +27,7 @@ from statistics import median
 from typing import NamedTuple
 
 from benchmarks.distributed.conditions import ranks_by_stage
-from benchmarks.distributed.predictions import predicted
+from benchmarks.distributed.predictions import Predictor
 from benchmarks.distributed.swarm import (
     PI_SPEED,
     SPEED_HELP,
@@ -51,6 +52,7 @@ DENSE_QWEN = "qwen3-4b-36-layers"
 DECODE_SIZES = 8, 25
 """Tokens of the prompt and of the answer."""
 USE_TOKENS = 48
+REPEATED_TOKENS_MAX = 128
 PREFILL_HEADROOM = 1.3
 """Dilation over the devices' total speed: ranks seldom sleep in prefill, so less will do."""
 
@@ -97,10 +99,11 @@ def account(device: LabDevice, request: dict) -> Account:
 def measure(
     other: LabDevice, asked: LabDevice, requests: dict[str, dict], args: argparse.Namespace
 ) -> Pairs:
-    """Beside one device, each prompt is read once: that takes minutes."""
+    """Beside one device, a long prompt is read only once: that takes minutes."""
     found: Pairs = {phase: [] for phase in requests}
     for phase, request in requests.items():
-        for _ in range(args.repeats if phase == "decode" or args.against else 1):
+        is_short = len(request["prompt"]) <= REPEATED_TOKENS_MAX
+        for _ in range(args.repeats if is_short or args.against else 1):
             found[phase].append((account(other, request), account(asked, request)))
     return found
 
@@ -142,11 +145,22 @@ def phases(prompts: list[int]) -> dict[str, tuple[int, int]]:
     return {"decode": DECODE_SIZES} | {f"prefill of {n:,}": (n, 1) for n in prompts}
 
 
-def report(name: str, asked: LabDevice, pairs: Pairs, forecasts: dict[str, list[float]]) -> None:
+def print_account(source: str, parts: Account) -> None:
+    listed = ", ".join(f"{name} {ms:.1f}" for name, ms in parts.items() if ms)
+    print(f"{source}: {sum(parts.values()):.1f} ms a token: {listed}", file=sys.stderr)
+
+
+def report(
+    name: str, asked: LabDevice, pairs: Pairs, predictor: Predictor, prompts: list[int]
+) -> None:
+    cost = predictor.token(DECODE_SIZES[0])
+    print_account("predicted", {part: ns / 1e6 for part, ns in cost._asdict().items()})
+    for _alone, parts in pairs["decode"]:
+        print_account("measured", parts)
     cells = [name, ranks_by_stage(asked)]
     for phase, both in pairs.items():
         speed, gain = map(median, speeds_and_ratios(both))
-        one, many = forecasts[phase]
+        one, many = predictor.speeds(*phases(prompts)[phase])
         expected = f"{many:.1f}, × {many / one:.2f}"
         cells.append(f"{speed:.1f}, × {gain:.2f} ({expected}), {speed / many:.2f}")
     print(f"| {' | '.join(cells)} |", flush=True)
@@ -199,9 +213,8 @@ def run(store: Store, model: str, names: list[str], args: argparse.Namespace) ->
     }
     start = partial(swarm, manifest, requests["decode"], engine={})
 
-    def forecasts_of(asked: LabDevice) -> dict[str, list[float]]:
-        status, sizes = DaemonStatus.from_json(asked.status()), phases(args.prompts).items()
-        return {phase: predicted(status, manifest.demand(), *each) for phase, each in sizes}
+    def predictor_of(asked: LabDevice) -> Predictor:
+        return Predictor(DaemonStatus.from_json(asked.status()), manifest.demand())
 
     with nullcontext() if args.against else start([Machine(args.speed)]) as alone:
         for name in names:
@@ -213,17 +226,17 @@ def run(store: Store, model: str, names: list[str], args: argparse.Namespace) ->
                 start_row() as asked,
             ):
                 use(asked, requests, args.use)
-                forecasts = forecasts_of(asked)
+                predictor = predictor_of(asked)
                 found[name] = measure(other, asked, requests, args)
                 if args.against:
                     report_against(name, other, asked, found[name])
                     continue
-                report(name, asked, found[name], forecasts)
+                report(name, asked, found[name], predictor, args.prompts)
                 if args.leave:
                     switch_one_off(asked)
-                    forecasts = forecasts_of(asked)
+                    predictor = predictor_of(asked)
                     pairs = measure(other, asked, requests, args)
-                    report(f"{name}, less one", asked, pairs, forecasts)
+                    report(f"{name}, less one", asked, pairs, predictor, args.prompts)
     return found
 
 

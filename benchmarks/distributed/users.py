@@ -1,8 +1,8 @@
 """Total and per-user decode speed on 1 to 64 wired devices, with as many users as devices.
 
 The lines are the planner's predictions: for Raspberry Pi 5, or with --lab for the lab's devices, as
-these have measured themselves. The lab needs root, and adds these measurements, each by turns with
-a smaller swarm:
+these have measured themselves. The lab needs root, and adds these measurements, each at the same
+time as a smaller swarm, so that the host's noise is the same for both:
 
     smollm2   twelve daemons with trained SmolLM2 answer twelve clients at one address, beside one
               device's lone chat. At the end one daemon is killed, and no text may change.
@@ -19,6 +19,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -133,6 +134,18 @@ def answered(devices: Sequence[LabDevice], scene: Scene) -> list[Chat]:
     return [chat.finish() for chat in begin_chats(devices, scene)]
 
 
+def answered_by_both(
+    few: Sequence[LabDevice], many: Sequence[LabDevice], scene: Scene
+) -> list[list[Chat]]:
+    """Raises Starved."""
+
+    def ask() -> list[list[Chat]]:
+        with ThreadPoolExecutor(2) as pool:
+            return [*pool.map(answered, (few, many), (scene, scene))]
+
+    return unstarved(few[0].lab, partial(unstarved, many[0].lab, ask))
+
+
 def speeds_of(chats: Sequence[Chat]) -> list[float]:
     return [chat.details["decode_tokens_per_s"] for chat in chats]
 
@@ -176,7 +189,7 @@ def measure(store: Store, scene: Scene, speed: float, repeats: int) -> Series:
         few[0].lab.dilate(many[0].lab.dilation)  # dilation costs speed, through colder caches
         rounds = []
         for _ in range(repeats):
-            both = [unstarved(e[0].lab, partial(answered, e, scene)) for e in (few, many)]
+            both = answered_by_both(few, many, scene)
             (small, large), chats = map(speeds_of, both), both[1]
             rounds.append(
                 (mean(small), mean(large), min(large) / mean(small), sum(large) / sum(small))
