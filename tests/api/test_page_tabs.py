@@ -197,6 +197,7 @@ def test_a_reload_keeps_the_tabs_chat_its_draft_and_its_model(new_tab: NewTab) -
     assert (shown(first)[0], first.input_value("#text")) == ("older", "draft")
     assert "a.txt" in first.inner_text("#attached")
 
+    first.evaluate("void (requestAnimationFrame = () => 0)")  # the next frame is late
     first.click("#new-chat")
     assert first.input_value("#model") == "tiny"
     fill(first, "system-text", "Be brief.")

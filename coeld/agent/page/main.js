@@ -83,6 +83,7 @@ function open(one) {
   wasDeleted = false;
   jumps = true;
   showModel();
+  showSettings(chat); // at once, or an edit before the next frame would change the previous chat
   document.body.classList.remove("chats-open");
   drawList();
   refresh();
@@ -113,6 +114,7 @@ function catchUp() {
     chat = chats.begin();
     wasDeleted = true;
     rememberPlace();
+    showSettings(chat);
   }
   showModel();
   drawList();
