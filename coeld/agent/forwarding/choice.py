@@ -20,7 +20,7 @@ from coeld.swarm.deployment.bursts import answers_alone, cache_tokens
 from coeld.swarm.deployment.fleet import EQUAL_WITHIN
 from coeld.swarm.deployment.price import times
 from coeld.swarm.snapshot import Swarm
-from coeld.swarm.summary import Prediction, predict, route_model, route_of
+from coeld.swarm.summary import predict, route_model, route_of
 from coeld.wire.conversations import digests
 from coeld.wire.demand import Installed
 from coeld.wire.layout import Layout, StageBlocks, ranks
@@ -46,7 +46,8 @@ FORWARD_S: Final = 0.02
 SAME_SPEED: Final = 1.05
 """The coordinators of one route count as equal within this factor, so that noise moves none."""
 MEMBERS_MAX: Final = 16
-"""Only so many of a route's members are compared: its ranks, and then the fastest others."""
+"""Only so many of a route's members are compared: the ranks of its last stage, which divide
+the head, its other ranks, and then the fastest others."""
 
 
 class RequestOutline(NamedTuple):
@@ -164,27 +165,29 @@ def encoder_candidates(
 def _best(
     views: Sequence[Swarm], layout: Layout, route: Sequence[StageBlocks]
 ) -> tuple[NodeId, Candidate]:
-    """Each of `views` shows the swarm as one member of the route sees it."""
-    holders = {node for stage in route for node in ranks(stage)}
+    """Each of `views` shows the swarm as one member of the route sees it. They are compared with as
+    many requests as the layout was planned for, because the head then slows every batch."""
+    holders, last = {node for stage in route for node in ranks(stage)}, ranks(route[-1])
 
-    def promise(view: Swarm) -> tuple[bool, int, NodeId]:
-        return view.me.origin not in holders, -view.me.device.kernel_mb_per_s, view.me.origin
+    def promise(view: Swarm) -> tuple[bool, bool, int, NodeId]:
+        node = view.me.origin
+        return node not in last, node not in holders, -view.me.device.kernel_mb_per_s, node
 
     compared = {view.me.origin: view for view in sorted(views, key=promise)[:MEMBERS_MAX]}
-    speeds = {
-        node: found for node, view in compared.items() if (found := predict(view, layout, route))
+    steps_ns = {
+        node: route_model(view, layout, route).step_ns(route, node, layout.workload.users)
+        for node, view in compared.items()
     }
-    best_us = min(each.token_us for each in speeds.values())
-    equal = (node for node, each in speeds.items() if each.token_us <= SAME_SPEED * best_us)
+    equal_ns = SAME_SPEED * min(steps_ns.values())
+    equal = (node for node, step_ns in steps_ns.items() if step_ns <= equal_ns)
     node = min(equal, key=lambda node: (node not in holders, node))
-    return node, _candidate(compared[node], layout, route, speeds[node])
+    return node, _candidate(compared[node], layout, route)
 
 
-def _candidate(
-    view: Swarm, layout: Layout, route: Sequence[StageBlocks], lone: Prediction
-) -> Candidate:
+def _candidate(view: Swarm, layout: Layout, route: Sequence[StageBlocks]) -> Candidate:
     """The times of several requests are computed when they are first needed, and then kept."""
-    node, device = view.me.origin, view.me.device
+    node, device, lone = view.me.origin, view.me.device, predict(view, layout, route)
+    assert lone is not None
     model = cache(partial(route_model, view, layout, route))
     request_ns = cache(lambda requests: times(model(), route, node, requests).request_ns)
 

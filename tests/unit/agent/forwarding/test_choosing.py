@@ -1,7 +1,9 @@
 """Which member gets a request: the candidates of simulated swarms, and their order."""
 
 from dataclasses import replace
+from itertools import product
 
+from coeld.agent.forwarding import choice
 from coeld.agent.forwarding.choice import Candidate, by_finish, candidates, outline_of
 from coeld.agent.forwarding.protocol import MemberLoad, can_carry
 from coeld.swarm.deployment.cost import CostModel
@@ -10,6 +12,7 @@ from coeld.swarm.deployment.price import Pricing
 from coeld.swarm.node import NodeConfig
 from coeld.swarm.sim.device import Spec
 from coeld.swarm.sim.world import MODEL
+from coeld.wire.layout import Block, Layout
 from coeld.wire.requests import GenerationRequest, Message, Tool
 from lab.simulation.simulated import World
 
@@ -45,6 +48,31 @@ def test_the_members_of_one_route_agree_on_one_coordinator_and_on_the_next() -> 
         assert len(first) == 1
         assert first <= world.layout.holders - {*left_out}
         assert others == [first] * 3
+
+
+def coordinator_of_two_groups(users: int) -> int:
+    """Return the place of the coordinator among four equal devices, in the order of the route."""
+    world = World(0, [Spec(2 * WHOLE)] * 4, replace(DEMAND, head_bytes=WHOLE // 24))
+    world.start_all()
+    world.run(20)
+    nodes, lots = sorted(world.devices), 3 * DEMAND.experts
+    places = product([(0, 6), (6, 12)], [(0, lots), (lots, 2 * lots)])
+    blocks = (
+        Block(node, *layers, *part) for node, (layers, part) in zip(nodes, places, strict=True)
+    )
+    workload = world.layout.workload._replace(users=users)
+    layout = Layout(DEMAND.experts, (), tuple(blocks), ((),) * 4, workload=workload)
+    (node,) = candidates(world.device(0).node.slots[0].swarm, layout, (), ())
+    return nodes.index(node)
+
+
+def test_many_requests_meet_where_the_head_is_divided_even_if_one_gains_little() -> None:
+    assert [*map(coordinator_of_two_groups, (1, 2))] == [0, 2]
+
+
+def test_the_ranks_that_divide_the_head_are_compared_however_long_the_route_is(monkeypatch) -> None:
+    monkeypatch.setattr(choice, "MEMBERS_MAX", 2)
+    assert coordinator_of_two_groups(users=2) == 2
 
 
 def test_a_slow_device_leaves_its_requests_to_a_fast_one() -> None:
