@@ -187,6 +187,12 @@ class Bench:
         driver.drain(self.present)
         self.wait(lambda: all(map(rests, self.present)), "all devices are loaded and ready")
 
+    def wait_for_copies(self) -> None:
+        self.wait(
+            lambda: not any(each.wait()["engine"]["stats"]["copying"] for each in self.present),
+            "all pages are copied",
+        )
+
     def cast(self, role: Role) -> Member:
         """Choose the first entry in whose answers some device has this role. Return that device."""
         for entry in self.present:

@@ -32,6 +32,7 @@ from lab.daemons.lab_swarm import BROKER, start_mosquitto, swarm_in_lab
 from lab.network import DISKS, Disk, Machine
 
 LONG = "long prompt"
+LAGGING = f"{LONG} still being copied"
 GROUP = {"swarm": {"spans": False}}
 PIPELINE = {"profile": "wifi"}
 """With neither of these, a group and a pipeline cost Granite about the same, and noise decides."""
@@ -81,10 +82,14 @@ def group(folder: Path, model: str) -> Iterator[Row]:
 
 
 def pipeline(folder: Path, model: str) -> Iterator[Row]:
-    """Three devices on Wi-Fi, any two of which hold the model."""
+    """Three devices on Wi-Fi, any two of which hold the model. A long prompt's copies take longer
+    on this link than its prefill. Until they have arrived, only a part of it is saved."""
     with swarm(folder, model, [budget_mb(0.55, model)] * 3, **PIPELINE) as bench:
         yield bench.disaster(Role.STAGE, "kill")
         bench.use_prompt(long_prompt(model))
+        yield bench.disaster(Role.STAGE, "kill", LAGGING, tokens=bench.scale.long_tokens)
+        bench.chat(bench.entry, 1).finish()
+        bench.wait_for_copies()
         yield bench.disaster(Role.STAGE, "kill", LONG)
 
 
@@ -97,10 +102,7 @@ def next_turn(folder: Path, model: str) -> Iterator[Row]:
             bench.rest()
             name = bench.chat(bench.entry, 1).finish().details["coordinator"]
             bench.entry = next(device for device in bench.present if device.name == name)
-            bench.wait(
-                lambda: not any(d.wait()["engine"]["stats"]["copying"] for d in bench.present),
-                "all pages are copied",
-            )
+            bench.wait_for_copies()
             before = generation(bench)
             bench.begin_counting()
             remove(bench.entry)
@@ -124,7 +126,10 @@ def next_turn(folder: Path, model: str) -> Iterator[Row]:
 
 
 def replicas(folder: Path, model: str) -> Iterator[Row]:
+    """The answer outlasts the deadline. A coordinator behind a cut link would otherwise finish it,
+    and then delete its uncached pages everywhere."""
     with swarm(folder, model, two_copies(model), **GROUP) as bench:
+        bench.use_prompt(PROMPT, 200)
         for kind in *DEVICE_FAULTS, *LINK_FAULTS, "kill agent", "kill engine":
             yield bench.disaster(Role.COORDINATOR, kind)
 

@@ -92,13 +92,9 @@ def long_prompt(folder: Path, _model: str, shape: str, grouped: bool) -> Iterato
 
 def spilled(bench: Bench) -> float:
     """Repeat the prompt, wait for its copies, and return the megabytes of them on all disks."""
-
-    def stats() -> list[dict]:
-        return [device.wait()["engine"]["stats"] for device in bench.present]
-
     bench.chat(bench.entry, 1).finish()
-    bench.wait(lambda: not any(each["copying"] for each in stats()), "all pages are copied")
-    return sum(each["kv_spilled_bytes"] for each in stats()) / 1e6
+    bench.wait_for_copies()
+    return sum(each.wait()["engine"]["stats"]["kv_spilled_bytes"] for each in bench.present) / 1e6
 
 
 def kills(bench: Bench, roles: Sequence[Role], note: str, tokens: int) -> Iterator[Row]:
