@@ -26,7 +26,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.distributed.conditions import ranks_by_stage
+from benchmarks.distributed.conditions import print_account, ranks_by_stage
 from benchmarks.distributed.predictions import Predictor
 from benchmarks.distributed.swarm import (
     PI_SPEED,
@@ -143,11 +143,6 @@ def speeds_and_ratios(both: list[tuple[Account, Account]]) -> tuple[list[float],
 
 def phases(prompts: list[int]) -> dict[str, tuple[int, int]]:
     return {"decode": DECODE_SIZES} | {f"prefill of {n:,}": (n, 1) for n in prompts}
-
-
-def print_account(source: str, parts: Account) -> None:
-    listed = ", ".join(f"{name} {ms:.1f}" for name, ms in parts.items() if ms)
-    print(f"{source}: {sum(parts.values()):.1f} ms a token: {listed}", file=sys.stderr)
 
 
 def report(

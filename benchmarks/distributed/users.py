@@ -27,7 +27,7 @@ from pathlib import Path
 from statistics import mean, median
 from typing import NamedTuple
 
-from benchmarks.distributed.conditions import print_layout, unstarved
+from benchmarks.distributed.conditions import print_account, print_layout, unstarved
 from benchmarks.distributed.swarm import PI_SPEED, SPEED_HELP, budget_mb, resolve
 from coeld.importing.sources.catalogue import lookup
 from coeld.planning import fleet
@@ -36,6 +36,7 @@ from coeld.planning.forecast import Workload, forecast
 from coeld.sizing.facts import ModelDemand
 from coeld.store.manifest import Manifest
 from coeld.store.store import Store, default_store
+from coeld.ui.swarm_report.answers import split_s
 from coeld.wire.status import DaemonStatus
 from coeld.wire.workload import DEFAULT_WORKLOAD
 from lab.daemons import driver
@@ -146,8 +147,13 @@ def answered_by_both(
     return unstarved(few[0].lab, partial(unstarved, many[0].lab, ask))
 
 
-def speeds_of(chats: Sequence[Chat]) -> list[float]:
-    return [chat.details["decode_tokens_per_s"] for chat in chats]
+def speed_of(chat: Chat) -> float:
+    return chat.details["decode_tokens_per_s"]
+
+
+def token_ms(chat: Chat) -> dict[str, float]:
+    steps = chat.usage["completion_tokens"] - 1
+    return {part: 1000 * s / steps for part, s in split_s(chat.details, "decode").items()}
 
 
 def coordinators(chats: Sequence[Chat]) -> set[str]:
@@ -190,11 +196,13 @@ def measure(store: Store, scene: Scene, speed: float, repeats: int) -> Series:
         rounds = []
         for _ in range(repeats):
             both = answered_by_both(few, many, scene)
-            (small, large), chats = map(speeds_of, both), both[1]
+            (small, large), chats = ([*map(speed_of, each)] for each in both), both[1]
             rounds.append(
                 (mean(small), mean(large), min(large) / mean(small), sum(large) / sum(small))
             )
             print_now(f"{len(coordinators(chats))} coordinators: {[round(n, 1) for n in large]}")
+            for each in both:
+                print_account(f"the slowest of {len(each)}", token_ms(min(each, key=speed_of)))
         of_few, of_many, slowest, total = map(median, zip(*rounds, strict=True))
         print_now(
             f"{scene.model}: {of_few:.1f} tok/s for each of {scene.few}, {of_many:.1f} for each of "
