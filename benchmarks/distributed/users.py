@@ -9,8 +9,8 @@ time as a smaller swarm, so that the host's noise is the same for both:
     qwen      eight daemons with Qwen3-30B-A3B's shape and eight users, beside four with four.
 
 All daemons are encrypted and have default settings. SmolLM2's have the layout for one user, and
-idle devices help as they do in any burst. Qwen's start with the number of users that they would
-otherwise measure within two hours.
+idle devices help as they do in any burst. Qwen's start with the workload that they would otherwise
+measure within two hours.
 """
 
 import argparse
@@ -38,7 +38,7 @@ from coeld.store.manifest import Manifest
 from coeld.store.store import Store, default_store
 from coeld.ui.swarm_report.answers import split_s
 from coeld.wire.status import DaemonStatus
-from coeld.wire.workload import DEFAULT_WORKLOAD
+from coeld.wire.workload import DEFAULT_WORKLOAD, WorkloadSummary
 from lab.daemons import driver
 from lab.daemons.driver import print_now
 from lab.daemons.group import Chat
@@ -49,20 +49,22 @@ COUNTS = 1, 2, 4, 8, 12, 16, 20, 32, 48, 64
 PLANNED = driver.GRANITE, "qwen3-30b-a3b"
 ANSWER_S_MAX = 120.0
 WARMING_ROUNDS_MAX = 12
-WITH_USERS = """
+PROMPT_TOKENS = 8
+WITH_WORKLOAD = """
 import sys
 from coeld.swarm import snapshot
 from coeld.ui.cli import main
-snapshot.DEFAULT_WORKLOAD = snapshot.DEFAULT_WORKLOAD._replace(users={users})
+snapshot.DEFAULT_WORKLOAD = snapshot.WorkloadSummary{workload}
 sys.exit(main(sys.argv[1:]))
 """
 
 
 class BusyDevice(LabDevice):
-    """Assumes a user for each device of its lab from the start."""
+    """Assumes the workload of Qwen's scene from the start."""
 
     def command(self, *words: str | Path) -> list[str | Path]:
-        return [sys.executable, "-c", WITH_USERS.format(users=len(self.lab.machines)), *words]
+        workload = PROMPT_TOKENS, SCENES["qwen"].answer_tokens, len(self.lab.machines)
+        return [sys.executable, "-c", WITH_WORKLOAD.format(workload=workload), *words]
 
 
 class Scene(NamedTuple):
@@ -88,11 +90,13 @@ class Series(NamedTuple):
     measured: dict[int, float]
 
 
-def predicted(demand: ModelDemand, machine: fleet.Machine) -> dict[int, float]:
+def predicted(
+    demand: ModelDemand, machine: fleet.Machine, workload: WorkloadSummary = DEFAULT_WORKLOAD
+) -> dict[int, float]:
     """Leave out the swarms whose memory is too small."""
     found = {}
     for count in COUNTS:
-        usage = Workload(summary=DEFAULT_WORKLOAD._replace(users=count))
+        usage = Workload(summary=workload._replace(users=count))
         plan = forecast(demand, [machine] * count, usage)
         if plan.fits and not plan.requantized:
             found[count] = plan.user_tokens_per_s
@@ -125,7 +129,7 @@ def begin_chats(devices: Sequence[LabDevice], scene: Scene) -> list[Chat]:
     """Ask the first device once for each device. A shape has no chat template, and gets tokens."""
     entry, users = devices[0], range(len(devices))
     texts = [f"Tell me a story about {2 + user} lighthouses." for user in users]
-    tokens = [[*range(1000 * user + 100, 1000 * user + 108)] for user in users]
+    tokens = [[1000 * user + 100 + at for at in range(PROMPT_TOKENS)] for user in users]
     wait_s = ANSWER_S_MAX * max(entry.lab.dilation, entry.lab.clock.factor)
     prompts = texts if scene.model == driver.MODEL else tokens
     return [Chat(entry, each, scene.answer_tokens, wait_s, cache_prompt=False) for each in prompts]
@@ -211,7 +215,10 @@ def measure(store: Store, scene: Scene, speed: float, repeats: int) -> Series:
         machine = as_planned(many[0])
         if scene.share >= 1:
             kill_one(many, scene, chats)
-    return Series(predicted(manifest.demand(), machine), {scene.few: of_few, scene.many: of_many})
+    line = predicted(
+        manifest.demand(), machine, WorkloadSummary(PROMPT_TOKENS, scene.answer_tokens, 1)
+    )
+    return Series(line, {scene.few: of_few, scene.many: of_many})
 
 
 def plot(found: dict[str, Series], path: Path) -> None:
