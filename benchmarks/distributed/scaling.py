@@ -6,9 +6,10 @@ predicts the layout that runs, from what the devices have measured of themselves
 The engines have default settings, so ranks also copy their KV caches to their standbys.
 
 With --use, each swarm first answers for that long, so that its devices correct their speeds and
-links, which takes one to two minutes. With --leave, one device is then switched off, and a second
-row compares the new layout with the prediction from before it has run. The parts of a decoded
-token's time, predicted and measured, go to the standard error.
+links, which takes one to two minutes. The host's speed drifts, so measured over predicted is then
+the median over the last third of that time too, each answer against the prediction just before it.
+With --leave, one device is then switched off, and a second row compares the new layout with the
+prediction from before it has run. The parts of a decoded token's time go to the standard error.
 
 With --against, each swarm answers by turns with one of another installed checkout instead, and the
 table has its speeds over that one's. Every phase is then repeated.
@@ -38,6 +39,7 @@ from benchmarks.distributed.swarm import (
     swarm,
     timed,
 )
+from coeld.sizing.facts import ModelDemand
 from coeld.store.store import Store, default_store
 from coeld.ui.swarm_report.answers import split_s
 from coeld.wire.status import DaemonStatus
@@ -52,6 +54,7 @@ DENSE_QWEN = "qwen3-4b-36-layers"
 DECODE_SIZES = 8, 25
 """Tokens of the prompt and of the answer."""
 USE_TOKENS = 48
+LEARNING_SHARE = 2 / 3
 REPEATED_TOKENS_MAX = 128
 PREFILL_HEADROOM = 1.3
 """Dilation over the devices' total speed: ranks seldom sleep in prefill, so less will do."""
@@ -81,6 +84,8 @@ Account = dict[str, float]
 """Milliseconds per token, by part."""
 Pairs = dict[str, list[tuple[Account, Account]]]
 """By phase: one device's or the other checkout's, and the swarm's."""
+Ratios = dict[str, list[float]]
+"""By phase: the measured speeds of some answers over their predictions."""
 
 
 def dilated_for(device: LabDevice, request: dict) -> AbstractContextManager[None]:
@@ -108,15 +113,28 @@ def measure(
     return found
 
 
-def use(device: LabDevice, requests: dict[str, dict], for_s: float) -> None:
+def predictor_of(device: LabDevice, demand: ModelDemand) -> Predictor:
+    return Predictor(DaemonStatus.from_json(device.status()), demand)
+
+
+def use(device: LabDevice, demand: ModelDemand, requests: dict[str, dict], for_s: float) -> Ratios:
     """Ask for each phase in turn. Decode gets longer answers, so that both have their share."""
     longer = requests | {"decode": requests["decode"] | {"max_tokens": USE_TOKENS}}
-    turns, end_s = cycle(longer.values()), device.now() + for_s
-    while device.now() < end_s:
-        with dilated_for(device, request := next(turns)):
-            complete(device, request)
+    turns, began_s, found = cycle(longer.items()), device.now(), Ratios()
+    while (used_s := device.now() - began_s) < for_s:
+        phase, request = next(turns)
+        if used_s < LEARNING_SHARE * for_s:
+            with dilated_for(device, request):
+                complete(device, request)
+            continue
+        sizes = len(request["prompt"]), request["max_tokens"]
+        _alone, expected = predictor_of(device, demand).speeds(*sizes)
+        found.setdefault(phase, []).append(1000 / sum(account(device, request).values()) / expected)
+    for phase, ratios in found.items():
+        print(f"{phase} over its prediction: {[round(n, 2) for n in ratios]}", file=sys.stderr)
     for each in device.status()["node"]["members"] if for_s else ():
         print(f"{each['name']}: {each['delivered']}, links {each['links']}", file=sys.stderr)
+    return found
 
 
 def switch_one_off(asked: LabDevice) -> None:
@@ -146,7 +164,12 @@ def phases(prompts: list[int]) -> dict[str, tuple[int, int]]:
 
 
 def report(
-    name: str, asked: LabDevice, pairs: Pairs, predictor: Predictor, prompts: list[int]
+    name: str,
+    asked: LabDevice,
+    pairs: Pairs,
+    predictor: Predictor,
+    prompts: list[int],
+    earlier: Ratios,
 ) -> None:
     cost = predictor.token(DECODE_SIZES[0])
     print_account("predicted", {part: ns / 1e6 for part, ns in cost._asdict().items()})
@@ -154,10 +177,11 @@ def report(
         print_account("measured", parts)
     cells = [name, ranks_by_stage(asked)]
     for phase, both in pairs.items():
-        speed, gain = map(median, speeds_and_ratios(both))
+        speeds, gains = speeds_and_ratios(both)
         one, many = predictor.speeds(*phases(prompts)[phase])
         expected = f"{many:.1f}, × {many / one:.2f}"
-        cells.append(f"{speed:.1f}, × {gain:.2f} ({expected}), {speed / many:.2f}")
+        ratio = median([*earlier.get(phase, ()), *(speed / many for speed in speeds)])
+        cells.append(f"{median(speeds):.1f}, × {median(gains):.2f} ({expected}), {ratio:.2f}")
     print(f"| {' | '.join(cells)} |", flush=True)
 
 
@@ -206,10 +230,7 @@ def run(store: Store, model: str, names: list[str], args: argparse.Namespace) ->
         phase: request_for(store, manifest, TEXT.read_text(), *sizes)
         for phase, sizes in phases(args.prompts).items()
     }
-    start = partial(swarm, manifest, requests["decode"], engine={})
-
-    def predictor_of(asked: LabDevice) -> Predictor:
-        return Predictor(DaemonStatus.from_json(asked.status()), manifest.demand())
+    start, demand = partial(swarm, manifest, requests["decode"], engine={}), manifest.demand()
 
     with nullcontext() if args.against else start([Machine(args.speed)]) as alone:
         for name in names:
@@ -220,18 +241,18 @@ def run(store: Store, model: str, names: list[str], args: argparse.Namespace) ->
                 nullcontext(alone) if alone else start_row(kind=devices_of(args.against)) as other,
                 start_row() as asked,
             ):
-                use(asked, requests, args.use)
-                predictor = predictor_of(asked)
+                earlier = use(asked, demand, requests, args.use)
+                predictor = predictor_of(asked, demand)
                 found[name] = measure(other, asked, requests, args)
                 if args.against:
                     report_against(name, other, asked, found[name])
                     continue
-                report(name, asked, found[name], predictor, args.prompts)
+                report(name, asked, found[name], predictor, args.prompts, earlier)
                 if args.leave:
                     switch_one_off(asked)
-                    predictor = predictor_of(asked)
+                    predictor = predictor_of(asked, demand)
                     pairs = measure(other, asked, requests, args)
-                    report(f"{name}, less one", asked, pairs, predictor, args.prompts)
+                    report(f"{name}, less one", asked, pairs, predictor, args.prompts, {})
     return found
 
 
