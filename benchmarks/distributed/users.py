@@ -193,6 +193,7 @@ def measure(store: Store, scene: Scene, speed: float, repeats: int) -> Series:
         started(manifest, scene, scene.few, speed) as few,
         started(manifest, scene, scene.many, speed) as many,
     ):
+        machine = as_planned(many[0])  # the hurried warm-up teaches it a wrong speed
         for devices in few, many:
             warm_up(devices, scene)
             print_layout(devices[0])
@@ -212,7 +213,6 @@ def measure(store: Store, scene: Scene, speed: float, repeats: int) -> Series:
             f"{scene.model}: {of_few:.1f} tok/s for each of {scene.few}, {of_many:.1f} for each of "
             f"{scene.many}; the slowest × {slowest:.2f}, all together × {total:.2f}"
         )
-        machine = as_planned(many[0])
         if scene.share >= 1:
             kill_one(many, scene, chats)
     line = predicted(
