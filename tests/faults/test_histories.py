@@ -34,6 +34,7 @@ FORWARDING = f"""
 """
 
 
+@pytest.mark.slow
 def test_a_short_history(tmp_path: Path) -> None:
     run(parse(SHORT), tmp_path)
 

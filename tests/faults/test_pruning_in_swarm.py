@@ -22,6 +22,7 @@ def usage(device, prompt: list[int] = PROMPT, **fields) -> dict:
     return answer["usage"]["x_coeld"] | {"cached": cached}
 
 
+@pytest.mark.slow
 def test_one_device_measures_and_the_other_still_prunes_after_a_restart(tmp_path, capsys) -> None:
     folder = write_folder(tmp_path / "m", "olmoe", max_position_embeddings=4096)
     manifest = import_file(store := Store(tmp_path / "s"), folder, "m")
