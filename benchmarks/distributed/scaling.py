@@ -55,7 +55,9 @@ DECODE_SIZES = 8, 25
 """Tokens of the prompt and of the answer."""
 USE_TOKENS = 48
 LEARNING_SHARE = 2 / 3
+"""Answers in this first part of --use are not compared with their predictions."""
 REPEATED_TOKENS_MAX = 128
+"""A prompt of up to this length is measured --repeats times."""
 PREFILL_HEADROOM = 1.3
 """Dilation over the devices' total speed: ranks seldom sleep in prefill, so less will do."""
 

@@ -53,10 +53,12 @@ class Scale(NamedTuple):
     """One layer of Granite is so many times as large. A pipeline's stages seem that slow."""
     cache_tokens: int = 2048
     long_tokens: int = 2000
+    lagging_tokens: int = 2000
+    """The copies of a long prompt may lag by this much on Wi-Fi. A small model's keep up."""
 
 
 def scale_of(model: str) -> Scale:
-    return Scale(16, 8, 1024, 500) if model == small_moe.NAME else Scale()
+    return Scale(16, 8, 1024, 500, PAGE_TOKENS) if model == small_moe.NAME else Scale()
 
 
 class Member(TightDevice, LabDevice):

@@ -87,7 +87,7 @@ def pipeline(folder: Path, model: str) -> Iterator[Row]:
     with swarm(folder, model, [budget_mb(0.55, model)] * 3, **PIPELINE) as bench:
         yield bench.disaster(Role.STAGE, "kill")
         bench.use_prompt(long_prompt(model))
-        yield bench.disaster(Role.STAGE, "kill", LAGGING, tokens=bench.scale.long_tokens)
+        yield bench.disaster(Role.STAGE, "kill", LAGGING, tokens=bench.scale.lagging_tokens)
         bench.chat(bench.entry, 1).finish()
         bench.wait_for_copies()
         yield bench.disaster(Role.STAGE, "kill", LONG)

@@ -103,7 +103,8 @@ class PassMeter:
             shows_prefill = work >= rows * WORK_MIN
             if self._has_small_chunks and rows < CHUNK_TOKENS:
                 work *= _small_chunk_factor(work, reading, rows)
-            return TimedPass(work, took_ns * 100 // self._prompt_percent, False, shows_prefill)
+            took_ns = took_ns * 100 // self._prompt_percent
+            return TimedPass(work, took_ns, shows_prefill=shows_prefill)
         further = self._multiply_adds.total(rows - 1, shards, args.reusing_rows)
         if further > FURTHER_ROWS_SHARE_MAX * reading:
             return TimedPass(work, took_ns)
