@@ -1,6 +1,8 @@
 """Blobs in memory: read once, checked on the way, and given back when nobody has them."""
 
+import ctypes
 import gc
+import mmap
 import os
 import resource
 import threading
@@ -11,7 +13,6 @@ import numpy as np
 import pytest
 
 from coeld.engine.model.weights import WeightMemory
-from coeld.engine.serving.bench.measure import resident_bytes
 from coeld.host.small_files import text
 from coeld.store.onnx_blobs import append_weights
 from coeld.store.shape import BlobRef
@@ -72,16 +73,23 @@ def test_weights_are_locked_in_memory_while_they_are_held(store) -> None:
     assert locked_bytes() == before
 
 
+def resident_bytes(address: int, size: int) -> int:
+    """Count only these pages: the process's total includes other threads' stacks and heaps."""
+    pages = np.zeros(size // mmap.PAGESIZE, np.uint8)
+    span = ctypes.c_void_p(address), ctypes.c_size_t(size)
+    assert ctypes.CDLL(None).mincore(*span, pages.ctypes) == 0
+    return np.count_nonzero(pages & 1) * mmap.PAGESIZE
+
+
 def test_what_nobody_has_any_more_takes_no_memory(store) -> None:
     refs = put(store, [8 * MB] * 4)
     memory = WeightMemory(store, refs)
-    gc.collect()  # what other tests left
-    before = resident_bytes()
     held = memory.load(refs)
-    assert resident_bytes() - before > 30 * MB
+    addresses = [each.tensors["w"].ctypes.data for each in held]
+    assert [resident_bytes(at, 8 * MB) for at in addresses] == [8 * MB] * 4
     del held[1:3]
     gc.collect()
-    assert resident_bytes() - before < 18 * MB
+    assert [resident_bytes(at, 8 * MB) for at in addresses] == [8 * MB, 0, 0, 8 * MB]
     assert numbers([*held, *memory.load(refs[1:3])]) == [0, 3, 1, 2]
 
 
