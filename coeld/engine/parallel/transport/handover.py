@@ -12,8 +12,9 @@ from typing import Final
 
 UCRED: Final = struct.Struct("iII")
 """The fields are pid, uid and gid."""
-ANCILLARY_BYTES: Final = socket.CMSG_SPACE(UCRED.size) + socket.CMSG_LEN(array("i").itemsize)
-"""This is room for the sender and one descriptor; the kernel closes further descriptors."""
+ANCILLARY_BYTES: Final = socket.CMSG_SPACE(UCRED.size) + socket.CMSG_SPACE(array("i").itemsize)
+"""This is room for the sender and a descriptor, each with its padding. A Python that was built for
+an old glibc, such as conda-forge's, overlooks a last item whose padding is missing."""
 
 
 def listen(name: str) -> socket.socket:
