@@ -259,7 +259,7 @@ def replacing(path: Path, folder: Path) -> Iterator[IO[bytes]]:
     well."""
     file = tempfile.NamedTemporaryFile(suffix=".tmp", dir=folder, delete=False)  # noqa: SIM115
     try:
-        with file:
+        with contextlib.closing(file):  # `with file` counts it as open if the last write fails
             yield file
             file.flush()
             os.fsync(file.fileno())
