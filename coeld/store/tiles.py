@@ -125,7 +125,8 @@ def _expanded(fmt: TileFormat, fields: Fields, entries: Bytes) -> Fields:
         k, h, i = np.indices((4, 2, 4), np.uint32).reshape(3, RUN)
         codes |= (word >> 8 * i + 4 * h + k & 1).astype(np.uint8) * SIGN
     if "scales" in fields:
-        scales.append(np.stack([fields["scales"] & 15, fields["scales"] >> 4], -1).reshape(runs))
+        halves = np.stack([fields["scales"] & 15, fields["scales"] >> 4], -1, dtype=np.uint8)
+        scales.append(halves.reshape(runs))
     if fmt.signs == Signs.IN_SCALE:
         codes |= scales[0] & SIGN
         scales[0] &= SIGN - 1

@@ -113,10 +113,15 @@ def download_wheels(folder: Path, machine: str = platform.machine(), python: str
         f"--platform=manylinux{glibc}_{machine}"
         for glibc in ("2014", *(f"_2_{n}" for n in range(17, 37)))
     ]
-    pip = sys.executable, "-m", "pip", "download", "-qq", "--only-binary=:all:", *tags
     tools = tomllib.loads((ROOT / "pyproject.toml").read_text())["build-system"]["requires"]
-    wanted = f"{wheel(machine)}[gpu]", *tools, f"--constraint={LOCK}"
-    subprocess.run([*pip, f"--python-version={python}", "--dest", folder, *wanted], check=True)
+    wanted = "\n".join([f"{wheel(machine)}[gpu]", *tools])
+    target = "--only-binary=:all:", f"--python-version={python}"
+    # uv resolves, because pip would evaluate the markers for the Python that runs it.
+    uv = ROOT / "build/tools/bin/uv", "pip", "compile", "--quiet", f"--python={sys.executable}"
+    options = f"--constraints={LOCK.as_uri()}", f"--python-platform={machine}-manylinux_2_34"
+    pins = subprocess.check_output([*uv, *target, *options, "-"], input=wanted.encode())
+    pip = sys.executable, "-m", "pip", "download", "-qq", "--no-deps", "--dest", folder
+    subprocess.run([*pip, *target, *tags, "--requirement=/dev/stdin"], input=pins, check=True)
 
 
 class Machine:

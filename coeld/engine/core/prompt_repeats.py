@@ -51,4 +51,5 @@ def _runs(symbols: Sequence[str]) -> Iterator[tuple[str, int]]:
         edges = np.flatnonzero(np.diff(ids[period:] == ids[:-period], prepend=False, append=False))
         starts, times = edges[::2], (edges[1::2] - edges[::2]) // period + 1
         for at in np.flatnonzero(times >= TIMES_MIN):
-            yield "".join(symbols[starts[at] : starts[at] + period]), int(times[at])
+            start = int(starts[at])
+            yield "".join(symbols[start : start + period]), int(times[at])

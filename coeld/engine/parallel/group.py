@@ -117,8 +117,8 @@ class GroupStage:
             mb_per_s = self._local.peers.paths.mb_per_s
             slowest = min(mb_per_s.get(peer.node, 0) for peer in self._others)
             tight = slowest * 1e6 < TIGHT_BYTES_PER_S_MAX
-            error = np.nextafter(np.float32(batch.error), np.float32(0))  # never above the budget
-            batch = batch._replace(error=float(error), tight=tight)
+            below = np.nextafter(np.float32(batch.error), np.float32(0))  # never above the budget
+            batch = batch._replace(error=float(below), tight=tight)
         rows = sum(len(segment.keys) for segment in batch.segments)
         decodes = rows == sum(segment.outputs for segment in batch.segments)
         if decodes and (trial := self._local.waits.schedule.next_trial(rows)) is not None:

@@ -283,7 +283,7 @@ class VisionGraph(GraphBuilder):
 
 def _rotated(rows: Floats, block: int) -> Floats:
     """Multiplies each block of columns by a Hadamard matrix, bit-identically on every machine."""
-    x = rows.reshape(-1, block).T
+    x: Floats = rows.reshape(-1, block).T
     for half in (1 << bit for bit in range(block.bit_length() - 1)):
         pairs = x.reshape(-1, 2, half, x.shape[-1])
         x = np.stack([pairs[:, 0] + pairs[:, 1], pairs[:, 0] - pairs[:, 1]], 1)

@@ -62,9 +62,9 @@ def exact_level_type() -> type | None:
 def _is_exact(level_type: type) -> bool:
     """Multiply the largest levels of both signs."""
     signs = np.random.default_rng(0).choice([-1, 1], (2, PROBE_SIZE, PROBE_SIZE))
-    x, weights = 127 * signs
-    levels = (weights + (128 if level_type is np.uint8 else 0)).astype(level_type)
-    model = _model_head(PROBE_SIZE, PROBE_SIZE, level_type) + levels.tobytes()
+    x, weights = 127 * signs[0].astype(np.float32), 127 * signs[1]
+    levels = (weights + (128 if level_type is np.uint8 else 0)).astype(level_type).tobytes()
+    model = _model_head(PROBE_SIZE, PROBE_SIZE, level_type) + levels
     try:
         product = IntegerProduct(CpuSession(model), PROBE_SIZE, np.ones(PROBE_SIZE, np.float32))
         return all(np.array_equal(product.run(x[:n]), x[:n] @ weights) for n in PROBE_ROWS)
