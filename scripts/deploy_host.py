@@ -259,7 +259,7 @@ def fetch_python() -> str:
         program.chmod(0o700)
         channel = "--override-channels", "--channel=conda-forge"
         where = f"--root-prefix={scratch}/root", f"--prefix={PYTHON}", "--always-copy"
-        run(program, "create", "--quiet", "--yes", *channel, *where, "python=3.12")
+        run(program, "create", "--quiet", "--yes", *channel, *where, "python=3.14")
     except (OSError, http.client.HTTPException, SystemExit) as exc:
         sys.exit(
             f"Python could not be fetched with {url}: {exc}\nCheck this host's network and repeat "

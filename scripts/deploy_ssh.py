@@ -68,7 +68,7 @@ class Host:
 
     def _fetch_python(self, yes: bool) -> str:
         problem = f"{self.name}: coeld needs Python 3.11 to 3.14, and none was found."
-        offer = "Python 3.12 from conda-forge into /usr/local/lib/coeld"
+        offer = "Python 3.14 from conda-forge into /usr/local/lib/coeld"
         if not (yes or (sys.stdin.isatty() and agrees(f"{problem}\nFetch {offer}?"))):
             advice = f"Agree in a terminal to fetch {offer}, or name one with --python."
             raise DeployError(f"{problem} {advice}")

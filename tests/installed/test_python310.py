@@ -24,7 +24,7 @@ MICROMAMBA = shutil.which("micromamba")
 WHY_NOT = impossible() or ("" if MICROMAMBA else "micromamba is not installed")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT or "never")]
 STEPS = (
-    "~/micromamba create -y -p ~/.coeld-python -c conda-forge python=3.12",
+    "~/micromamba create -y -p ~/.coeld-python -c conda-forge python=3.14",
     "~/.coeld-python/bin/python -m venv ~/.coeld"
     " && PIP_EXTRA_INDEX_URL=' ' ~/.coeld/bin/pip install -c coeld/constraints.txt .",
 )
@@ -35,14 +35,14 @@ PT_GNU_STACK, PF_RWX = 0x6474E551, 7
 
 
 def download(root: Path) -> None:
-    """Python 3.10, installed; Python 3.12 and coeld's dependencies, into caches."""
+    """Python 3.10, installed; Python 3.14 and coeld's dependencies, into caches."""
     create = MICROMAMBA, "create", "-qy", "-r", root / "mamba", "-c", "conda-forge", "--always-copy"
     subprocess.run([*create, "-p", root / "opt/system", "python=3.10"], check=True)
-    subprocess.run([*create, "-p", root.parent / "py312", "python=3.12", "pip"], check=True)
+    subprocess.run([*create, "-p", root.parent / "py314", "python=3.14", "pip"], check=True)
     (root / "usr/bin/python3").symlink_to("/opt/system/bin/python3.10")
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     needed = project["project"]["dependencies"] + project["build-system"]["requires"]
-    pip = root.parent / "py312/bin/python", "-m", "pip", "download", "-qq", "-c", LOCK
+    pip = root.parent / "py314/bin/python", "-m", "pip", "download", "-qq", "-c", LOCK
     subprocess.run([*pip, "--dest", root / "wheels", *needed], check=True)
 
 
@@ -93,7 +93,7 @@ def mark_stack_executable(program: Path) -> None:
 
 def test_a_python_with_an_executable_stack_works_too(machine: Machine, answer: str) -> None:
     machine.run("systemctl", "stop", "coeld.socket", "coeld.service")
-    mark_stack_executable(machine.root / "home/anna/.coeld-python/bin/python3.12")
+    mark_stack_executable(machine.root / "home/anna/.coeld-python/bin/python3.14")
     assert "MemoryDenyWriteExecute is off" in machine.run(*INSTALL)
     assert ask(machine) == answer
 

@@ -135,7 +135,7 @@ def test_python_is_fetched_if_the_owner_agrees(boards, old_python, monkeypatch, 
     monkeypatch.setattr(sys, "stdin", stdin)
     boards[0].script["fetch_python"] = lambda: "/fetched/python"
     succeeded, said = deploy(boards[:1], "3")
-    assert "Fetch Python 3.12 from conda-forge" in said
+    assert "Fetch Python 3.14 from conda-forge" in said
     assert succeeded == (boards[0].pythons["stage"] == "/fetched/python") == is_fetched
 
 
