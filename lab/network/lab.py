@@ -18,6 +18,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final, Self
 
+from coeld.host.memfd import memfd_create
 from lab.network import cgroups, namespaces, sysfs
 from lab.network.build import library
 from lab.network.clock import DEVICES_MAX, Clock, Machine
@@ -103,7 +104,7 @@ class Lab:
         self._folder: Path | None = None
         where = cgroups.places()
         cgroups.sweep(where)
-        self._clock_file = os.fdopen(os.memfd_create("netlab-clock"), "rb")
+        self._clock_file = os.fdopen(memfd_create("netlab-clock"), "rb")
         self._clock_path = Path(f"/proc/{os.getpid()}/fd/{self._clock_file.fileno()}")
         self.clock = Clock(self._clock_path)
         self.clock.start(self.dilation, profile.port_bps if profile else 0)

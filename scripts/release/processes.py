@@ -1,5 +1,6 @@
 """Runs a command with a time limit, and ends all that it has started if it is cut short."""
 
+import ctypes
 import os
 import signal
 import subprocess
@@ -11,6 +12,8 @@ from threading import Event
 
 CLEANUP_S = 60
 """An interrupted step has this long to stop its daemons, machines and containers."""
+PIDFD_SEND_SIGNAL, PIDFD_OPEN = 424, 434
+"""conda-forge's Python has no functions for these system calls."""
 
 
 def run(command: str, log: Path, limit_s: float, stop: Event) -> int | None:
@@ -32,16 +35,13 @@ def run(command: str, log: Path, limit_s: float, stop: Event) -> int | None:
 
 def _end(process: subprocess.Popen[bytes]) -> None:
     """Daemons have sessions of their own, so the process group does not reach them."""
-    handles = []
-    for pid in _family(process.pid):
-        with suppress(ProcessLookupError):
-            handles.append(os.pidfd_open(pid))
+    syscall = ctypes.CDLL(None).syscall
+    handles = [fd for pid in _family(process.pid) if (fd := syscall(PIDFD_OPEN, pid, 0)) >= 0]
     os.killpg(process.pid, signal.SIGINT)
     with suppress(subprocess.TimeoutExpired):
         process.wait(CLEANUP_S)
     for handle in handles:
-        with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(handle, signal.SIGKILL)
+        syscall(PIDFD_SEND_SIGNAL, handle, int(signal.SIGKILL), None, 0)
         os.close(handle)
     process.wait()
 

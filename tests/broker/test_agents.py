@@ -27,7 +27,8 @@ from tests.harness.fake_device import serving_device
 
 pytestmark = pytest.mark.swarm
 
-AGENT_RSS_BYTES_MAX = 60 * 2**20
+AGENT_RSS_BYTES_MAX = (60 + 11 * (sys.version_info >= (3, 14))) * 2**20
+"""The same agent takes 11 MiB more on Python 3.14 than on 3.11, nearly all of it for imports."""
 
 
 @pytest.fixture

@@ -123,7 +123,8 @@ def test_a_control_group_shrinks_below_the_model_and_grows_again(tmp_path, monke
 
 TAKE_MEMORY = """
 import os, sys
-memory = os.memfd_create("taken")
+from coeld.host.memfd import memfd_create
+memory = memfd_create("taken")
 for _ in range(int(sys.argv[1])):
     os.write(memory, bytes(10**6))
 print(flush=True)

@@ -60,9 +60,10 @@ def has_ended(process: psutil.Process) -> bool:
 
 
 def has_unread_request(worker: psutil.Process) -> bool:
-    """Looks at a duplicate of the worker's socket (pidfd_getfd)."""
-    with os.fdopen(os.pidfd_open(worker.pid)) as process:
-        fd = ctypes.CDLL(None).syscall(438, process.fileno(), int(worker.cmdline()[-1]), 0)
+    """Looks at a duplicate of the worker's socket (pidfd_open, pidfd_getfd)."""
+    syscall = ctypes.CDLL(None).syscall
+    with os.fdopen(syscall(434, worker.pid, 0)) as process:
+        fd = syscall(438, process.fileno(), int(worker.cmdline()[-1]), 0)
     with socket.socket(fileno=fd) as duplicate:
         return bool(select.select([duplicate], [], [], 0)[0])
 

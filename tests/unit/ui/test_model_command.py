@@ -206,7 +206,7 @@ def test_a_width_that_does_not_exist_is_answered_with_those_that_do(
     with pytest.raises(SystemExit):
         run("add", "smollm2-135m-instruct", option, bits)
     choices = "8, 4, 3, 2, 32" if option == "--bits" else "8, 6, 5, 4, 32"
-    assert f"choose from {choices}" in capsys.readouterr().err
+    assert f"choose from {choices}" in capsys.readouterr().err.replace("'", "")  # 3.14 quotes them
     assert not place.exists()
 
 
