@@ -17,6 +17,6 @@ def installed_version() -> str:
         return ""
 
 
-__version__ = installed_version() or "0.7.0+unknown"
+__version__ = installed_version() or "0.6.0+unknown"
 
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"

@@ -58,7 +58,7 @@ def test_a_checkout_a_shallow_clone_and_an_archive_have_the_same_version(project
     shell(project, f"git clone -q --depth=1 {project.as_uri()} ../clone")
     shell(project, "git archive --prefix=archive/ HEAD | tar -xC ..")
     found = {str(version(project.with_name(name))) for name in ("project", "clone", "archive")}
-    assert found == {"0.7.0.post20200102100000+g" + shell(project, "git rev-parse HEAD")[:8]}
+    assert found == {"0.6.0.post20200102100000+g" + shell(project, "git rev-parse HEAD")[:8]}
 
 
 def test_versions_rise_with_commits_and_with_uncommitted_changes(project: Path) -> None:
@@ -66,7 +66,7 @@ def test_versions_rise_with_commits_and_with_uncommitted_changes(project: Path) 
     commit(project, 2)
     second = version(project)
     (project / "coeld/day.c").unlink()
-    assert Version("0.7.0") < first < second < version(project)
+    assert Version("0.6.0") < first < second < version(project)
     shutil.rmtree(project / ".git")
     assert second < version(project)
 
