@@ -327,16 +327,11 @@ class KVCache:
         return 0
 
     def _drop_unused(self, page: Page, shards: ShardSet) -> None:
-        for table in self._tables:
-            if table.number in page.users:
-                shards &= ~table.share.all_shards
-        if not shards:
+        users = (table for table in self._tables if table.number in page.users)
+        used = reduce(or_, (table.share.all_shards for table in users), 0)
+        if not shards & ~used:
             return
-        fmt, dropped = page.format, page.format.as_array(shards)
-        page.filled[:, :-1][dropped] = 0
-        page.sealed &= ~shards
-        kept = page.order.mask(fmt.shards & ~dropped) | fmt.saved_mask
-        for index in os_pages(page.resident & ~kept).tolist():
+        for index in os_pages(page.drop(shards & ~used, used)).tolist():
             self._free(page, index * OS_PAGE, (index + 1) * OS_PAGE)
 
     def _free_saved(self, page: Page) -> None:

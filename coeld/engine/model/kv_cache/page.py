@@ -141,6 +141,15 @@ class Page:
                 self.shard(index)[:] = copy.data[span]
         self.filled[:, :-1][self.format.as_array(lacking)] = PAGE_TOKENS
 
+    def drop(self, shards: ShardSet, used: ShardSet) -> int:
+        """Empty these shards, and return the resident OS pages that have become spare. An OS page
+        can span several shards, and stays for any that has tokens, is `used`, or has a state."""
+        fmt = self.format
+        self.filled[:, :-1][fmt.as_array(shards)] = 0
+        self.sealed &= ~shards
+        kept = (self.filled[:, :-1] > 0) | fmt.as_array(used | fmt.state_shards & ~shards)
+        return self.resident & ~(self.order.mask(kept & fmt.shards) | fmt.saved_mask)
+
     def unseal(self) -> None:
         if self.prefix is not None:
             self.prefix.page = None

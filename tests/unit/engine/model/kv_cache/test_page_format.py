@@ -9,7 +9,7 @@ import pytest
 
 from coeld.engine.model.kv_cache.checkpoints import cache_for
 from coeld.engine.model.kv_cache.page import Page
-from coeld.engine.model.kv_cache.page_format import PageFormat, Share, page_mask
+from coeld.engine.model.kv_cache.page_format import PageFormat, Share, page_mask, shard_set
 from coeld.sizing.context import PAGE_TOKENS, cache_share
 from coeld.sizing.shares import borders, shard_carriers
 from lab.daemons.driver import ROOT
@@ -118,6 +118,27 @@ def test_a_rank_with_new_shards_keeps_them_in_an_older_page_and_in_its_copy(monk
     assert table.last is not old
     assert table.last.order.others == before.order.others
     assert all((shard_of(table.last, *at) == 4 * at[0] + at[1]).all() for at in own)
+
+
+@pytest.mark.parametrize("os_page", [4096, 16_384])
+def test_a_page_shrinks_to_its_former_size_after_each_takeover(monkeypatch, os_page) -> None:
+    use_os_page(monkeypatch, os_page)
+    kv = cache_for(manifest := manifest_of("Qwen3-30B-A3B"))
+    fmt, (_, own) = kv.formats[8], next(ranks_of(manifest.demand, [1] * 4, range(48)))
+
+    def compute(number: int, shards: np.ndarray) -> Page:
+        kv.extend(table := kv.open(number, fmt.share(shards), [], False), 0, KEYS)
+        (page := table.last).filled[:, :-1][shards] = PAGE_TOKENS
+        kv.release(table)
+        return page
+
+    page, before = compute(0, own), kv.bytes
+    for seed in range(1, 4):
+        taken = (np.random.default_rng(seed).random(own.shape) < 0.2) & fmt.shards & ~own
+        assert compute(seed, own | taken) is page
+        assert kv.bytes > before
+        kv._drop_unused(page, shard_set(taken))
+        assert (kv.bytes, page.complete) == (before, shard_set(own)), f"{seed=}"
 
 
 @pytest.mark.slow
