@@ -124,10 +124,14 @@ def lan(
     tools: str = "sshd",
     adapter: str = "eth0",
     packages: str = "python3-venv",
+    release: Path | None = None,
 ) -> Iterator[Lan]:
     """Boots a laptop that has this checkout, and the boards pi1, pi2 and so on, where apt can
-    install `packages`."""
+    install `packages`. pip also finds the pinned dependencies of the earlier wheel `release`."""
     download_wheels(folder / "wheels", python=PYTHONS[suite])
+    if release:
+        download_wheels(folder / "wheels", python=PYTHONS[suite], release=release)
+        (folder / "wheels" / release.name).unlink()  # only its dependencies are wanted
     with ExitStack() as stack:
         computers = []
         for number, name in enumerate(["laptop", *(f"pi{n + 1}" for n in range(count))], 10):

@@ -107,18 +107,26 @@ def next_wheel(source: Path, folder: Path, version: str, appended: dict[str, str
     return target
 
 
-def download_wheels(folder: Path, machine: str = platform.machine(), python: str = "3.11") -> None:
-    """Downloads coeld's wheel and all that builds or runs it, for a machine without a network."""
+def download_wheels(
+    folder: Path,
+    machine: str = platform.machine(),
+    python: str = "3.11",
+    release: Path | None = None,
+) -> None:
+    """Downloads coeld's wheel and all that builds or runs it, for a machine without a network.
+    `release` is an earlier release's wheel, in its source tree; the default is the checkout's."""
+    lock = release.parent / LOCK.relative_to(ROOT) if release else LOCK
     tags = [
         f"--platform=manylinux{glibc}_{machine}"
         for glibc in ("2014", *(f"_2_{n}" for n in range(17, 37)))
     ]
+    tags.append(f"--platform=linux_{machine}")  # of a wheel that pip has built from source
     tools = tomllib.loads((ROOT / "pyproject.toml").read_text())["build-system"]["requires"]
-    wanted = "\n".join([f"{wheel(machine)}[gpu]", *tools])
+    wanted = "\n".join([f"{release or wheel(machine)}[gpu]", *tools])
     target = "--only-binary=:all:", f"--python-version={python}"
     # uv resolves, because pip would evaluate the markers for the Python that runs it.
     uv = ROOT / "build/tools/bin/uv", "pip", "compile", "--quiet", f"--python={sys.executable}"
-    options = f"--constraints={LOCK.as_uri()}", f"--python-platform={machine}-manylinux_2_34"
+    options = f"--constraints={lock.as_uri()}", f"--python-platform={machine}-manylinux_2_34"
     pins = subprocess.check_output([*uv, *target, *options, "-"], input=wanted.encode())
     pip = sys.executable, "-m", "pip", "download", "-qq", "--no-deps", "--dest", folder
     subprocess.run([*pip, *target, *tags, "--requirement=/dev/stdin"], input=pins, check=True)

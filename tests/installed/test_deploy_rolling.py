@@ -101,7 +101,7 @@ class Scene:
 @pytest.fixture(scope="module")
 def scene(tmp_path_factory: pytest.TempPathFactory, granite_store: Store) -> Iterator[Scene]:
     wheel = wheel_of(BASELINE)
-    with lan(tmp_path_factory.mktemp("lan"), 4) as network:
+    with lan(tmp_path_factory.mktemp("lan"), 4, release=wheel) as network:
         shutil.copy(wheel, network.laptop.root)
         settings = f"{SETTINGS}[memory]\nbudget_mb = {BUDGET_MB}\n"
         (network.laptop.root / "agent.toml").write_text(settings)

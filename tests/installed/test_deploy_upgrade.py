@@ -22,7 +22,7 @@ from tests.harness.deployed import (
     release,
     versions,
 )
-from tests.harness.releases import wheel_of
+from tests.harness.releases import BASELINE, wheel_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(impossible()), reason=impossible())]
 OLD_COMMIT = "16011ae2"
@@ -36,7 +36,8 @@ sudo ~/.coeld/bin/coeld service install
 @pytest.fixture(scope="module")
 def network(tmp_path_factory: pytest.TempPathFactory, real_store: Store) -> Iterator[Lan]:
     wheel = wheel_of(OLD_COMMIT)
-    with lan(tmp_path_factory.mktemp("lan"), 2) as network:
+    # That release has no lock file, and the baseline's pins are within its ranges.
+    with lan(tmp_path_factory.mktemp("lan"), 2, release=wheel_of(BASELINE)) as network:
         first, second = network.boards
         for board in network.boards:
             shutil.copy(wheel, board.root)
