@@ -107,7 +107,8 @@ def test_only_the_health_check_needs_no_key(http: httpx.Client) -> None:
 
 
 def test_each_chunk_of_a_chat_has_the_log_probabilities_of_its_text(http: httpx.Client) -> None:
-    chunks = streamed(http, "/v1/chat/completions", messages=QUESTION, max_tokens=4, logprobs=True)
+    options = {"max_tokens": 4, "logprobs": True, "temperature": 0}
+    chunks = streamed(http, "/v1/chat/completions", messages=QUESTION, **options)
     texts = [one["choices"][0] for one in chunks if one["choices"][0]["delta"].get("content")]
     spelled = ["".join(each["token"] for each in one["logprobs"]["content"]) for one in texts]
     assert spelled == [one["delta"]["content"] for one in texts] != []
