@@ -110,5 +110,6 @@ def test_each_chunk_of_a_chat_has_the_log_probabilities_of_its_text(http: httpx.
     options = {"max_tokens": 4, "logprobs": True, "temperature": 0}
     chunks = streamed(http, "/v1/chat/completions", messages=QUESTION, **options)
     texts = [one["choices"][0] for one in chunks if one["choices"][0]["delta"].get("content")]
-    spelled = ["".join(each["token"] for each in one["logprobs"]["content"]) for one in texts]
+    tokens = ([bytes(each["bytes"]) for each in one["logprobs"]["content"]] for one in texts)
+    spelled = [b"".join(some).decode(errors="replace") for some in tokens]
     assert spelled == [one["delta"]["content"] for one in texts] != []
