@@ -117,7 +117,7 @@ def test_both_sides_name_a_lockout_until_the_member_has_joined_again(
             coeld(kitchen, "leave")
             assert "may copy: tiny." in coeld(kitchen, f"join {invitation} --at {address}")
             attic.wait(lambda status: status["verdict"]["state"] == "ready")
-            kitchen.wait(lambda _: accepts(kitchen, key))
+            kitchen.wait(lambda status: alive(status) == 2 and accepts(kitchen, key))
             assert kitchen.request("GET", "/healthz")[0] == 200
             assert "(only on attic)" in coeld(kitchen, "key ls")
             coeld(kitchen, "key rm app")
