@@ -74,10 +74,10 @@ def test_a_hung_engine_is_killed_and_the_log_says_why(group, fault: str) -> None
     faulty.fault(fault)
     Chat(entry, "A story", 10).finish()
     until(lambda: "coeld kills its engine, because it has made no progress" in faulty.log)
+    until(lambda: "engine_faults.py" in faulty.log, "no traceback shows where it hangs")
     faulty.fault(fault, False)
     roles(group)
     assert restarts(group) == [1, 0, 0]
-    assert "engine_faults.py" in faulty.log
 
 
 @pytest.mark.slow
