@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, NamedTuple
 
+from coeld.ids import Lot
 from coeld.settings.engine import EngineSettings
 from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.store import Store, default_store
@@ -219,12 +220,21 @@ class Bench:
 
     def sole_mb(self, device: Member) -> float:
         """Return the size of the weights that only this device has in memory."""
+        own, others = self._lots_in_memory(device)
+        return len(own - others) * self._demand.lot_bytes / 1e6
+
+    def lacking_mb(self, device: Member) -> float:
+        """Return the size of the weights that only other devices have in memory."""
+        own, others = self._lots_in_memory(device)
+        return len(others - own) * self._demand.lot_bytes / 1e6
+
+    def _lots_in_memory(self, device: Member) -> tuple[set[Lot], set[Lot]]:
+        """Return the lots of this device, and those of all others."""
         lots = {
-            node: {(layer, first + n) for layer, first, count in runs for n in range(count)}
+            node: {Lot(layer, first + n) for layer, first, count in runs for n in range(count)}
             for node, runs in self.entry.wait()["node"]["owners"].items()
         }
-        own = lots.pop(self._nodes[device.name], set())
-        return len(own.difference(*lots.values())) * self._demand.lot_bytes / 1e6
+        return lots.pop(self._nodes[device.name], set()), set[Lot]().union(*lots.values())
 
     def begin_counting(self) -> None:
         for device in self.devices:

@@ -176,10 +176,16 @@ def slow_group(
 
 def partition(folder: Path, model: str) -> Iterator[Row]:
     """The entry, which has room for everything, alone against two others that hold everything
-    between them. Both sides are asked meanwhile. KV copies do not cover the loss of two."""
+    between them. Both sides are asked meanwhile. KV copies do not cover the loss of two.
+
+    As a rank, the entry has loaded the whole model. If the auction has left it out, it has only its
+    standby blocks, and may read the rest.
+    """
     budgets_mb = [budget_mb(1.0, model), *[budget_mb(1 / 2, model)] * 2]
     with swarm(folder, model, budgets_mb, **GROUP) as bench:
         apart, there = Disaster("isolate", bench.entry.name, "", 0, LASTS_S), []
+        node = bench.entry.wait()["node"]
+        lacking_mb = 0 if node["me"] in node["routes"]["primary"] else bench.lacking_mb(bench.entry)
 
         def begin() -> list[Member]:
             bench.havoc.begin(apart)
@@ -197,7 +203,7 @@ def partition(folder: Path, model: str) -> Iterator[Row]:
             end,
             tokens=ANY,
             deadlines=1,
-            disk_mb=TOKENIZER_MB,
+            disk_mb=TOKENIZER_MB + DISK_PASSES * lacking_mb,
         )
         row.expect(there[0].text == bench.text, "another text on the side of two")
         yield row
