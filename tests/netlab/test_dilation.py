@@ -120,12 +120,14 @@ def test_a_wait_keeps_its_virtual_length_when_the_factor_changes(lab: Lab) -> No
     assert began_s + 0.2 <= ended_s < lab.clock.now() + 0.001
 
 
-@pytest.mark.parametrize("asynchronous", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_reads_are_no_faster_than_the_disk(lab: Lab, tmp_path: Path, asynchronous: bool) -> None:
+@pytest.mark.parametrize("call", ["read", "preadv", "asynchronous"])
+def test_reads_are_no_faster_than_the_disk(lab: Lab, tmp_path: Path, call: str) -> None:
     size, path = 1 << 21, tmp_path / "weights"
     path.write_bytes(bytes(size))
     setup, code = f"file = os.open('{path}', os.O_RDONLY)", f"os.read(file, {size})"
-    if asynchronous:
+    if call == "preadv":  # the C function behind it depends on how Python was built
+        code = f"os.preadv(file, [bytearray({size})], 0)"
+    elif call == "asynchronous":
         setup += (
             f"; sys.path = {sys.path}; import mmap"
             "; from coeld.engine.model.offload.read_queue import *"

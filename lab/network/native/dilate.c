@@ -404,6 +404,7 @@ ssize_t read(int fd, void *to, size_t size) { return INPUT(fd, REAL(read)(fd, to
 ssize_t readv(int fd, const struct iovec *to, int count) { return INPUT(fd, REAL(readv)(fd, to, count)); }
 ssize_t pread(int fd, void *to, size_t size, off_t at) { return pread64(fd, to, size, at); }
 ssize_t pread64(int fd, void *to, size_t size, off64_t at) { return INPUT(fd, REAL(pread64)(fd, to, size, at)); }
+ssize_t preadv64(int fd, const struct iovec *to, int count, off64_t at) { return INPUT(fd, REAL(preadv64)(fd, to, count, at)); }
 ssize_t preadv64v2(int fd, const struct iovec *to, int count, off64_t at, int flags) { return INPUT(fd, REAL(preadv64v2)(fd, to, count, at, flags)); }
 ssize_t recv(int fd, void *to, size_t size, int flags) { return BLOCK(REAL(recv)(fd, to, size, flags)); }
 ssize_t recvfrom(int fd, void *to, size_t size, int flags, __SOCKADDR_ARG from, socklen_t *length) { return BLOCK(REAL(recvfrom)(fd, to, size, flags, from, length)); }
