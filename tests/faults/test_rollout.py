@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from coeld.store.store import Store
-from lab.daemons import driver
+from lab.daemons import driver, engine_faults
 from lab.daemons.agents import Daemon, running, serving
+from lab.daemons.python_path import with_site
 from lab.daemons.several_models import streaming
 from lab.models.importing import import_file, linked
 from lab.models.tiny_gguf import write_tiny_llama
@@ -21,21 +22,18 @@ from tests.harness.engine import Engine
 pytestmark = pytest.mark.swarm
 LAYERS, THIRD_MB = 6, 9
 PROMPT, CONTEXT, TOKENS, FEW = "the", 2048, 1800, 100
-CHOICES = 8
-"""The first request has to outlast the transfer of the new version."""
-DRAIN_S = 600.0
-"""The old version waits this long for that request, which takes minutes on a busy host."""
+WAIT_S = 600.0
 SIZE = {"layers": LAYERS, "hidden": 256, "width": 4096, "context": CONTEXT}
 
 
-def stream(device: Daemon, tokens: int, n: int = 1) -> Iterator[str]:
-    """Yield the pieces of the first choice, as they come."""
-    body = {"prompt": PROMPT, "max_tokens": tokens, "temperature": 0, "stream": True, "n": n}
+def stream(device: Daemon, tokens: int) -> Iterator[str]:
+    """Yield the pieces of an answer, as they come."""
+    body = {"prompt": PROMPT, "max_tokens": tokens, "temperature": 0, "stream": True}
     with streaming(device, "/v1/completions", body) as response:
         assert response.status == 200
         for chunk in (json.loads(line[6:]) for line in response if line.startswith(b"data: {")):
             assert "error" not in chunk, chunk
-            yield from (each["text"] for each in chunk["choices"] if not each["index"])
+            yield from (each["text"] for each in chunk["choices"])
 
 
 def versions(status: dict[str, Any]) -> dict[str, Any]:
@@ -97,26 +95,32 @@ def test_an_answer_ends_on_its_version_and_the_next_begins_on_the_new_one(
             folder,
             folder / "store",
             memory={"budget_mb": THIRD_MB},
-            engine={"threads": 1, "patience_s": DRAIN_S, "context_tokens": CONTEXT},
+            engine={"threads": 1, "patience_s": WAIT_S, "context_tokens": CONTEXT},
             model={"name": "tiny"},
             network={"mqtt_port": 0 if number else port, "blob_mb_per_s": 0},
             swarm={"neighbours": [f"127.0.0.1:{port}"] if number else []},
         )
-        device.wait_s = DRAIN_S
+        device.wait_s = WAIT_S
+        site = str(engine_faults.prepare(folder))
+        device.default_command = tuple(with_site(device.default_command, site))
         devices.append(device)
     with running(*devices), ThreadPoolExecutor(2) as threads:
         for device in devices:
             device.wait(serving)
         asker = devices[1]
         pieces: list[str] = []
+        for device in devices:  # the answer has to outlast the transfer, but not the drain's limit
+            (device.folder / "board").touch()
         began = time.monotonic()
-        answer = threads.submit(lambda: [*map(pieces.append, stream(asker, TOKENS, CHOICES))])
+        answer = threads.submit(lambda: [*map(pieces.append, stream(asker, TOKENS))])
         asker.wait(lambda _: bool(pieces))
         install(both, tmp_path / "d0" / "store")
         asker.wait(lambda status: versions(status)["requests"] == "draining")
         assert not answer.done(), f"the answer took only {time.monotonic() - began:.1f} s"
         devices[2].wait(lambda status: versions(status)["requests"] != "serving")
         waits = threads.submit(lambda: "".join(stream(devices[2], FEW)))
+        for device in devices:
+            (device.folder / "board").unlink()
         answer.result()
         assert "".join(pieces) == old
         for device in devices:
