@@ -77,11 +77,11 @@ TESTS = suite(
     "tests",
     " ".join([workers(sized(0, 2)), *(f"--ignore=tests/{folder}" for folder in OWN_STEPS)]),
     90,
-    prefix=ONE_THREAD,
+    prefix=YIELDING,
     packages="qemu-user",
 )
 API = suite("api", "tests/api tests/broker tests/promises tests/fuzz tests/clients", 60)
-SWARMS = suite("swarms", "tests/faults", 120)
+SWARMS = suite("swarms", f"{workers(2)} tests/faults", 120)
 NETLAB = suite("netlab", "tests/netlab", 90)
 MACHINES = "systemd-container pipx"
 DEPLOY = suite("deploy", " ".join(DEPLOY_TESTS), 120, "package", packages=MACHINES)
@@ -94,7 +94,7 @@ INSTALLED = suite(
     packages=MACHINES,
 )
 PARITY = script(
-    "parity", f"{ONE_THREAD}scripts/goldens --check", 60, inputs=("tests/golden", ":!*.py")
+    "parity", f"{YIELDING}scripts/goldens --check", 60, inputs=("tests/golden", ":!*.py")
 )
 ARM_BOARD = script(
     "arm",
@@ -124,17 +124,17 @@ REHEARSAL = script(
 
 PHASES = [
     [[INSTALL], [IMAGE]],
-    [[PACKAGE], [OFFLINE, ONNXRUNTIME]],
     [[IDLE, REHEARSAL]],
-    [[TIMING, FAULT_TABLE, HOMES], [COMPUTE, WEEK]],
-    [[ARM_BOARD, API], [PARITY, TESTS]],
-    [[SOAK], [NETLAB, DEPLOY], [SWARMS], [INSTALLED]],
+    [[PACKAGE, OFFLINE, ONNXRUNTIME, ARM_BOARD], [API], [TESTS]],
+    [[TIMING, FAULT_TABLE, HOMES], [COMPUTE, PARITY]],
+    [[SOAK], [NETLAB, DEPLOY], [SWARMS], [INSTALLED], [WEEK]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
-Only a yielding step runs beside those that measure silence, and none beside the rehearsal, whose
-daemons read the host's load. The virtual Pi needs a core: its clock runs on while it waits for one,
-and systemd's watchdog then kills the daemon. API runs before the last phase, because one test
-needs 12 GB of free memory. The labs of SOAK and NETLAB have priority and take one core, which
-leaves room for two more lanes.
+IDLE depends most on the host, so it comes first. Only a yielding step runs beside those that
+measure silence, and none beside the rehearsal, whose daemons read the host's load. The virtual Pi
+needs a core: its clock runs on while it waits for one, and systemd's watchdog then kills the
+daemon. API runs before the last phase, because one test needs 12 GB of free memory. The labs of
+SOAK and NETLAB have priority and take one core, which leaves room for two more lanes. WEEK has no
+deadline, and runs on the time that they all leave.
 """

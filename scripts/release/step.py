@@ -23,7 +23,7 @@ class Step(NamedTuple):
     inputs: tuple[str, ...] = ()
     """Git pathspecs of what it reads besides CODE."""
     after: tuple[str, ...] = ()
-    """These steps of earlier phases must have passed."""
+    """These steps, of earlier phases or earlier in its lane, must have passed."""
     is_setup: bool = False
     """It runs whenever a step that needs it does, since its products may have been deleted."""
     packages: str = ""
