@@ -17,6 +17,9 @@ from lab.daemons.group import FaultyDevice
 from tests.harness.releases import BASELINE, source_of
 
 FUTURE_MODEL = "future"
+PADDED_ANCILLARY_DATA = "import socket\n\nsocket.CMSG_LEN = socket.CMSG_SPACE\n"
+"""With conda-forge's Python, an encrypted engine of 0.6.0 overlooks the connections that its agent
+hands over, because their buffer lacks padding. This lets it work as it does with other builds."""
 
 
 class ReleaseDevice(FaultyDevice):
@@ -30,7 +33,8 @@ class ReleaseDevice(FaultyDevice):
         faults, steady = map(self._in_release, (engine_faults.__file__, steady_host.SITE))
         (site := self.folder / "site").mkdir(exist_ok=True)
         loader = engine_faults.SITECUSTOMIZE.format(source=faults, folder=str(self.folder))
-        (site / "sitecustomize.py").write_text(loader)
+        padding = "" if self.release == ROOT else PADDED_ANCILLARY_DATA
+        (site / "sitecustomize.py").write_text(loader + padding)
         paths = os.pathsep.join((steady, isolation.SITE, str(site), str(self.release)))
         return ["env", f"PYTHONPATH={paths}", sys.executable, "-m", "coeld", *words]
 
