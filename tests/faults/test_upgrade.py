@@ -13,6 +13,8 @@ from lab.daemons import driver
 from lab.daemons.agents import DAEMON, ROOT
 from lab.daemons.driver import GRANITE, Device
 from lab.daemons.group import Chat
+from lab.daemons.python_path import with_site
+from tests.harness.mixed_releases import PADDED_ANCILLARY_DATA
 from tests.harness.releases import BASELINE, source_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.swarm]
@@ -27,7 +29,9 @@ def restart(devices: list[Device], release: Path) -> None:
     driver.stop(devices)
     for device in devices:
         device.loop_guard = Device.loop_guard if release == ROOT else None
-        device.start(DAEMON, release)
+        (site := device.folder / "site").mkdir(exist_ok=True)
+        (site / "sitecustomize.py").write_text("" if release == ROOT else PADDED_ANCILLARY_DATA)
+        device.start(with_site(DAEMON, str(site)), release)
     for device in devices:
         assert (device.wait()["versions"]["coeld"] == __version__) == (release == ROOT)
 
