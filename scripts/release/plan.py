@@ -131,10 +131,10 @@ PHASES = [
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
-IDLE depends most on the host, so it comes first. Only a yielding step runs beside those that
-measure silence, and none beside the rehearsal, whose daemons read the host's load. The virtual Pi
-needs a core: its clock runs on while it waits for one, and systemd's watchdog then kills the
-daemon. API runs before the last phase, because one test needs 12 GB of free memory. The labs of
-SOAK and NETLAB have priority and take one core, which leaves room for two more lanes. WEEK has no
-deadline, and runs on the time that they all leave.
+IDLE depends most on the host, so it follows the installation at once. Only a yielding step runs
+beside those that measure silence, and none beside the rehearsal, whose daemons read the host's
+load. The virtual Pi needs a core: its clock runs on while it waits for one, and systemd's watchdog
+then kills the daemon. API runs before the last phase, because one test needs 12 GB of free memory.
+The labs of SOAK and NETLAB have priority and take one core. INSTALLED and the two workers of SWARMS
+share the other. WEEK has no deadline, and runs on the time that they all leave.
 """
