@@ -58,6 +58,9 @@ from coeld.wire.routes import ChosenPath
 
 EXIT_BUG: Final = 70
 MAINTENANCE_S: Final = 2.0
+TRIM_BYTES: Final = 256 << 10
+"""An idle engine frees memory once its size has changed by more than this. The maintenance itself
+touches a few pages, which every trim would give back again."""
 END_S: Final = 0.5
 """The threads get this long to end; the agent kills the process after twice that."""
 
@@ -206,7 +209,7 @@ class Engine:
         self._services.calibration.remeasure_if_due(
             lambda: self._busy() or self._passes() != passes
         )
-        if not self._busy() and resident_bytes() != self._trimmed_bytes:
+        if not self._busy() and abs(resident_bytes() - self._trimmed_bytes) > TRIM_BYTES:
             gc.collect()  # failed passes leave cycles; an open model is frozen, so this is quick
             give_memory_back()
             self._trimmed_bytes = resident_bytes()
