@@ -292,8 +292,9 @@ async def _sample(parts: Parts) -> None:
         await device.disk_space.refresh()
         if device.sensors.resident.is_outdated():
             await device.resident_memory.refresh()
-        parts.deliver(device.resources(parts.engine))
-        parts.deliver(ClockRead(time.time()))
+        resources = device.resources(parts.engine)
+        parts.deliver(ClockRead(time.time()))  # it goes first, so that one step decides on both
+        parts.deliver(resources)
         notify("WATCHDOG=1")
         await asyncio.sleep(aligned_delay_s(SAMPLE_S))
 

@@ -77,7 +77,9 @@ from coeld.wire.status_node import NodeStatus
 __all__ = ["Node", "NodeConfig"]
 
 NEVER = float("inf")
-Deferrable = MessageReceived | Tick | UsageEvent
+REVIEW_S = 10.0
+"""While no record changes, the agent's samples cause a new decision only at this interval."""
+Deferrable = MessageReceived | Tick | UsageEvent | ClockRead
 """One step may decide for several of these."""
 
 
@@ -112,6 +114,10 @@ class Node:
         self._resided_for: object = None
         """Residency last ran for these inputs; None makes it run again."""
         self._decided: object = None
+        self._judged: object = None
+        """Health was last judged for these records. A message that changes none is not judged."""
+        self._sampled: object = None
+        """A sample last caused a decision for these inputs."""
         self._left = False
         self._due = self._now = self._decide_at = -NEVER
         self._set_back_s = 0.0
@@ -145,7 +151,8 @@ class Node:
                 self.perception.advertise(updated(me, pace=FULL_PACE))
         else:
             self._absorb(event, now)
-        self._judge(now)
+        if not received or now >= self._due or self.perception.present() is not self._judged:
+            self._judge(now)
         if (
             received
             and not self.perception.me.relapses.untested
@@ -217,6 +224,7 @@ class Node:
     # ---- the decision ----------------------------------------------------------------------
 
     def _judge(self, now: float) -> None:
+        self._judged = self.perception.present()  # its own changes cause one more judgement
         if self.health:
             self._adopt_findings(self.health)
         failed = self._submissions.review(now)
@@ -380,6 +388,13 @@ class Node:
             (slot := self.slots[event.slot]).count(event, now)
             self._decide_at = min(self._decide_at, slot.due)
             return
+        if isinstance(event, ResourcesSampled | ClockRead):
+            self._perceive(event, now)
+            sampled = self.perception.present(), self._hardware, now // REVIEW_S
+            if sampled != self._sampled:
+                self._sampled = sampled
+                self._reconsider()
+            return
         self._decided = None
         if isinstance(event, ModelEvent):
             self.residency.take(event, now)
@@ -394,8 +409,12 @@ class Node:
             self.slots[event.slot].take(event, now)
         else:
             self._perceive(event, now)
-            for slot in self.slots:
-                slot.reconsider()
+            self._reconsider()
+
+    def _reconsider(self) -> None:
+        self._decided = None
+        for slot in self.slots:
+            slot.reconsider()
 
     def _perceive(self, event: Event, now: float) -> None:
         me = self.perception.me

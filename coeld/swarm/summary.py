@@ -58,10 +58,11 @@ def predict(
     if not route or me not in swarm.records:
         return None
     model = route_model(swarm, layout, route, context_tokens)
-    offloading = _is_offloading(swarm, layout)
     prompt_ns, token_ns = model.prompt_ns(route, me, PROMPT_TOKENS), sum(model.token(route, me))
-    in_memory = CostModel(model.fleet, False, context_tokens) if offloading else model
-    slowdown = token_ns / max(1, sum(in_memory.token(route, me)))
+    slowdown = 1.0
+    if _is_offloading(swarm, layout):
+        in_memory = CostModel(model.fleet, False, context_tokens)
+        slowdown = token_ns / max(1, sum(in_memory.token(route, me)))
     prefill_tokens_per_s = PROMPT_TOKENS * 1e9 / max(1, prompt_ns)
     return Prediction(token_ns // 1000, prefill_tokens_per_s, offload_slowdown=slowdown)
 

@@ -202,7 +202,8 @@ class HealthTable:
 
     def current(self) -> list[Finding]:
         """Return `findings`, and the conditions that exclude nobody."""
-        rows = (row for row in [*self._rows.values()] if row.why)
+        if not (rows := [row for row in [*self._rows.values()] if row.why]):
+            return []
         return self.findings() + [row for row in rows if not max(EXCLUSIONS[row.condition])]
 
     def excluded_ranks(self) -> dict[NodeId, str]:

@@ -13,6 +13,7 @@ from coeld.swarm.deployment.bursts import BURST_S
 from coeld.swarm.events import (
     Answered,
     AnswersRunning,
+    ClockRead,
     Connect,
     Effect,
     EngineStarted,
@@ -26,6 +27,7 @@ from coeld.swarm.events import (
     Send,
     Tick,
 )
+from coeld.swarm.node import REVIEW_S
 from coeld.wire.ipc.node import (
     CallFailed,
     DropLots,
@@ -52,6 +54,23 @@ def test_one_device_with_enough_memory_loads_everything_and_routes_to_itself(ben
     assert of(LoadLots, bench.effects)[0].lots == tuple(DEMAND.lots())
     assert table.addresses == {ME: ("10.0.0.1", 9000)}
     assert table.missing_bytes == 0
+
+
+def test_samples_that_change_no_record_seldom_cause_a_decision(bench, monkeypatch) -> None:
+    def decides(resources: Resources) -> bool:
+        bench.pass_time(1.0)
+        before = len(decided)
+        bench.feed(ClockRead(1_800_000_000 + bench.now), ResourcesSampled(resources))
+        return len(decided) > before
+
+    bench.loaded()
+    bench.pass_time(3 * REVIEW_S)
+    slot, decided = bench.node.slots[0], []
+    decide = slot.decide
+    monkeypatch.setattr(slot, "decide", lambda now: decided.append(now) or decide(now))
+    assert decides(BIG)
+    assert sum(decides(BIG) for _ in range(int(3 * REVIEW_S))) == 3
+    assert decides(replace(BIG, cpu_load_percent=90))
 
 
 def test_missing_bytes_are_told_until_a_device_with_room_appears(bench) -> None:
