@@ -18,7 +18,7 @@ from coeld.host.small_files import ROOT, matching, text
 CHANGE_BYTES: Final = 1_000_000
 """A measurement stands until the size of a process has changed by more than this."""
 CHECKS_MAX: Final = 5
-"""It stands for at most this many checks, because only a measurement finds new processes."""
+"""New processes are looked for after at most this many checks."""
 
 
 class ResidentMemory:
@@ -34,14 +34,20 @@ class ResidentMemory:
 
     def is_outdated(self) -> bool:
         self._checks += 1
-        changes = (abs(self._resident_bytes(pid) - size) for pid, size in self._sizes.items())
-        return self._checks >= CHECKS_MAX or max(changes) > CHANGE_BYTES
+        sizes = {pid: self._resident_bytes(pid) for pid in self._sizes}
+        return self._checks >= CHECKS_MAX or self._has_changed(sizes)
 
     def measure(self) -> None:
         sizes = {pid: self._resident_bytes(pid) for pid in self._family(self._pid)}
-        *others, largest = sorted(sizes, key=sizes.__getitem__)
-        self.bytes = sizes[largest] + sum(map(self._private_bytes, others))
-        self._sizes, self._checks = sizes, 0
+        if self._has_changed(sizes):
+            *others, largest = sorted(sizes, key=sizes.__getitem__)
+            self.bytes = sizes[largest] + sum(map(self._private_bytes, others))
+            self._sizes = sizes
+        self._checks = 0
+
+    def _has_changed(self, sizes: dict[int, int]) -> bool:
+        changes = (abs(size - self._sizes[pid]) for pid, size in sizes.items())
+        return sizes.keys() != self._sizes.keys() or max(changes) > CHANGE_BYTES
 
     def _family(self, pid: int) -> list[int]:
         if lists := matching(f"{self._proc}/{pid}/task", "*/children"):

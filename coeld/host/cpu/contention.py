@@ -52,8 +52,8 @@ def runnable_between(earlier: ThreadTimes, later: ThreadTimes) -> RunnableTime:
     one that only wakes up, as all do after SIGCONT, waits for those that compute."""
     threads = []
     for thread, now in later.items():
-        then = earlier.get(thread, RunnableTime())
-        threads.append(RunnableTime(*(max(0, a - b) for a, b in zip(now, then, strict=True))))
+        if now != (then := earlier.get(thread, RunnableTime())):
+            threads.append(RunnableTime(*(max(0, a - b) for a, b in zip(now, then, strict=True))))
     busiest_ns = max([1, *(each.running_ns for each in threads)])
     waiting_ns = sum(each.waiting_ns * each.running_ns for each in threads) // busiest_ns
     return RunnableTime(sum(each.running_ns for each in threads), waiting_ns)
@@ -64,6 +64,8 @@ class ContentionSensor:
         self._root = root
         self._last: tuple[int, CpuTicks, ThreadTimes] | None = None
         self._parents: dict[int, int] = {}
+        self._forks = ""
+        """`_parents` was read at this line of /proc/stat, which counts the processes created."""
         self._share = self._at_work = 1.0
         """The second is kept while the load lasts: full CPUs do not show how many want them."""
 
@@ -88,17 +90,21 @@ class ContentionSensor:
     def _ticks(self, engine_pid: int, cpus: Collection[int]) -> CpuTicks:
         """Programs at a low priority count too: it holds only within one scheduling group."""
         names = tuple(f"cpu{cpu} " for cpu in cpus)
-        total = busy = 0
+        total, busy, forks = 0, 0, ""
         for line in text(self._root / "proc/stat").splitlines():
             if line.startswith(names):
                 user, nice, *rest = map(int, line.split()[1:9])
                 total += user + nice + sum(rest)
                 busy += user + nice
+            elif line.startswith("processes "):
+                forks = line
+        if not forks or forks != self._forks:
+            self._forks = forks
+            self._update_parents()
         return CpuTicks(total, busy, self._own_ticks({os.getpid(), engine_pid}))
 
     def _own_ticks(self, pids: set[int]) -> int:
         """Add up these processes and their descendants, also those that have ended."""
-        self._update_parents()
         counted: dict[int, int] = {}
         while pids := pids - counted.keys():
             pid = pids.pop()

@@ -69,6 +69,17 @@ def test_a_later_process_with_the_id_of_a_worker_is_another_program(tmp_path):
     assert board.sample(job=4) == 0.5
 
 
+def test_processes_are_listed_only_after_one_was_created(tmp_path, monkeypatch):
+    sensor, scandir, listed = ContentionSensor(tmp_path), os.scandir, []
+    monkeypatch.setattr(os, "scandir", lambda path: listed.append(path) or scandir(path))
+    scans = []
+    for forks in 700, 700, 701, 701:
+        imitate(tmp_path / "proc", {"stat": f"cpu0 0 0 0 0 0 0 0 0\nprocesses {forks}"})
+        sensor.share(ENGINE, [0], 1)
+        scans.append(listed.count(f"{tmp_path}/proc"))
+    assert scans == [1, 1, 2, 2]
+
+
 def test_load_on_cpus_that_the_engine_does_not_need_costs_nothing(tmp_path):
     assert Board(tmp_path, threads=2).sample(others=2) == 1
 

@@ -77,6 +77,18 @@ def test_it_is_measured_again_after_growth_and_otherwise_seldom(start: Start) ->
     assert memory.bytes - before == pytest.approx(OWN_MB * MB, abs=2 * MB)
 
 
+def test_page_tables_are_not_walked_again_while_no_size_changes(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (memory := ResidentMemory(start(1).pid)).measure()
+    before, text, read = memory.bytes, resident.text, []
+    monkeypatch.setattr(resident, "text", lambda path: read.append(path) or text(path))
+    memory.measure()
+    assert read
+    assert not any(path.endswith("smaps_rollup") for path in read)
+    assert memory.bytes == before
+
+
 def test_a_process_that_has_ended_has_no_memory(start: Start) -> None:
     (process := start(0)).communicate()
     (memory := ResidentMemory(process.pid)).measure()
