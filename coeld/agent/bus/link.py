@@ -12,7 +12,6 @@ import math
 import socket
 import ssl
 from collections.abc import Callable
-from functools import partial
 from random import Random
 from typing import Any, Final, cast
 
@@ -23,13 +22,14 @@ from coeld.agent.bus.patches import (
     check_connection,
     close,
     connect_through_adapter,
+    disconnection,
     has_sent_all,
     limit_client,
     publish_now,
     write_while_open,
 )
 from coeld.agent.bus.topics import Topics, client_id
-from coeld.agent.support.tasks import wait_at_most
+from coeld.agent.support.tasks import run_until, wait_at_most
 from coeld.ids import NodeId
 from coeld.settings.network import Broker
 from coeld.trust.accounts import LocalAccounts
@@ -186,7 +186,7 @@ class BrokerLink:
 
     async def _listen(self) -> None:
         """Run one connection from beginning to end. Raises MqttError."""
-        clock = asyncio.get_running_loop().time
+        clock, inbox = asyncio.get_running_loop().time, _Inbox(self, INBOX_MAX)
         client = aiomqtt.Client(
             *self.address,
             username=(self.external.user or None) if self.external else None,
@@ -196,8 +196,7 @@ class BrokerLink:
             will=aiomqtt.Will(self._topics.will(self._me), self._card()),
             keepalive=KEEP_ALIVE_S,
             timeout=ANSWER_S,
-            queue_type=cast(Any, partial(_Inbox, self)),
-            max_queued_incoming_messages=INBOX_MAX,
+            queue_type=cast(Any, lambda **_: inbox),
             logger=_paho_log,
             socket_options=[(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)],
         )
@@ -221,14 +220,19 @@ class BrokerLink:
             if self.external:  # an access list may refuse subscriptions, or just drop messages
                 self._echo_due_s = clock() + ANSWER_S
                 self.publish_card()
-            async for message in client.messages:
-                self._echo_due_s = math.inf
-                self.received_at = clock()
-                self.messages += 1
-                self._on_message(self, str(message.topic), bytes(message.payload))
+            await run_until(disconnection(client), self._read(inbox))
         finally:
             self._client = None
             await close(client, CLOSE_S)
+
+    async def _read(self, inbox: "_Inbox") -> None:
+        clock = asyncio.get_running_loop().time
+        while True:
+            message = await inbox.get()
+            self._echo_due_s = math.inf
+            self.received_at = clock()
+            self.messages += 1
+            self._on_message(self, str(message.topic), bytes(message.payload))
 
     async def _open(self, client: aiomqtt.Client) -> None:
         """Connect. Raises MqttError, also for an invalid host name."""

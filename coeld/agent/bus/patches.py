@@ -80,6 +80,13 @@ def publish_now(client: aiomqtt.Client, topic: str, payload: bytes, retain: bool
     client._client.publish(topic, payload, retain=retain)
 
 
+async def disconnection(client: aiomqtt.Client) -> None:
+    """Raise MqttError when the connection ends. aiomqtt reports that only through
+    `client.messages`, which starts a task for every message."""
+    await asyncio.wait((client._disconnected,))
+    raise aiomqtt.MqttError("the connection has ended") from client._disconnected.exception()
+
+
 def has_sent_all(client: aiomqtt.Client) -> bool:
     """Return whether paho's queue, which is unbounded, is empty."""
     return not client._client.want_write()
