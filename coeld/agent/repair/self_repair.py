@@ -101,7 +101,7 @@ class SelfRepair:
                 checked, is_complete = stamps, await self._check_small_files()
                 retry_at_s = float("inf") if is_complete else time.monotonic() + RETRY_S
             self._report()
-            await asyncio.sleep(aligned_delay_s(POLL_S))
+            await asyncio.sleep(aligned_delay_s(POLL_S, phase_s=1.5))
 
     def _read_only_folder(self) -> str:
         return str(next(filter(is_read_only, (self._state_dir, self._store_dir)), ""))

@@ -86,7 +86,7 @@ class Library:
         while True:
             await self.scan()
             await after_scan()
-            await wait_at_most(self._woken, aligned_delay_s(SCAN_S))
+            await wait_at_most(self._woken, aligned_delay_s(SCAN_S, phase_s=0.5))
             self._woken.clear()
             for name in list(self._to_delete):
                 await self._delete(name)

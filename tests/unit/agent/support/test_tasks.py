@@ -34,6 +34,15 @@ def test_periodic_tasks_wake_together_and_only_once_after_an_early_timer(
     assert now_s + asyncio.run(delay_s()) == pytest.approx(due_s)
 
 
+@pytest.mark.parametrize(("now_s", "due_s"), [(6.1, 6.5), (6.4995, 8.5), (7.9, 8.5)])
+def test_a_phase_shifts_a_periodic_task(monkeypatch, now_s, due_s) -> None:
+    async def delay_s() -> float:
+        monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now_s)
+        return aligned_delay_s(2, phase_s=0.5)
+
+    assert now_s + asyncio.run(delay_s()) == pytest.approx(due_s)
+
+
 def test_an_error_of_the_work_is_raised_as_it_is() -> None:
     async def fail() -> None:
         raise KeyError("key") from OSError()
