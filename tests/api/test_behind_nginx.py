@@ -12,6 +12,7 @@ import httpx
 import pytest
 
 from coeld.host.saved_prompts import FOLDER
+from coeld.sizing.context import PAGE_TOKENS
 from coeld.store.store import Store
 from coeld.trust import swarm_key
 from lab.daemons.agents import ROOT, Daemon, alive, running, serving
@@ -77,10 +78,11 @@ def test_clients_need_a_key_share_nothing_and_leave_nothing_behind(tmp_path: Pat
         url, options = f"http://127.0.0.1:{port}{path}", {"timeout": 120, "trust_env": False}
         return httpx.request(method, url, json=body, headers=headers, **options)
 
-    def usage(port: int, key: str) -> tuple[int, int]:
+    def usage(port: int, key: str) -> tuple[int, int, str]:
         reply = call(port, "POST", "/v1/chat/completions", chat | {"max_tokens": 2}, key)
         found = reply.raise_for_status().json()["usage"]
-        return found["prompt_tokens_details"]["cached_tokens"], found["prompt_tokens"]
+        coordinator = found["x_coeld"]["coordinator"]
+        return found["prompt_tokens_details"]["cached_tokens"], found["prompt_tokens"], coordinator
 
     with running(a, b), nginx(tmp_path / "nginx", proxied):
         for one in a, b:
@@ -91,9 +93,11 @@ def test_clients_need_a_key_share_nothing_and_leave_nothing_behind(tmp_path: Pat
         first, second = proxied
         for name in "alice", "bob":
             key = a.request("POST", "/keys", {"add": name})[1]["key"]
-            cached, tokens = usage(first, key)
+            cached, tokens, coordinator = usage(first, key)
             assert cached == 0
-            assert usage(first, key)[0] == tokens - 1 >= 256
+            cached, _, chosen = usage(first, key)
+            in_pages = tokens - tokens % PAGE_TOKENS  # another member gets only whole pages
+            assert cached == (tokens - 1 if chosen == coordinator else in_pages) >= 256
             assert usage(second, key)[0] >= 256, "it finds its own prompt on the other member"
         for one in a, b:
             assert one.stop()[0] == 0
