@@ -13,7 +13,7 @@ TEST_TOOLS = "mosquitto chromium libssl-dev libvulkan1 curl iproute2 nftables op
 OLD_RELEASES = "2f6dc1c5", "7b8aab6e", "16011ae2"
 OWN_STEPS = (
     *("api", "broker", "clients", "promises", "fuzz"),
-    *("faults", "netlab", "installed", "native", "sim"),
+    *("faults", "netlab", "installed", "native", "sim", "golden"),
 )
 DEPLOY_TESTS = [f"tests/installed/test_deploy{each}.py" for each in ("", "_upgrade", "_rolling")]
 MANUAL = "README.md", "docs", ":!docs/benchmarks.md"
@@ -80,6 +80,7 @@ TESTS = suite(
     prefix=YIELDING,
     packages="qemu-user",
 )
+GOLDEN = suite("golden", f"{workers(sized(0, 2))} tests/golden", 90, prefix=YIELDING)
 API = suite("api", "tests/api tests/broker tests/promises tests/fuzz tests/clients", 60)
 SWARMS = suite("swarms", f"{workers(2)} tests/faults", 120)
 NETLAB = suite("netlab", "tests/netlab", 90)
@@ -125,9 +126,9 @@ REHEARSAL = script(
 PHASES = [
     [[INSTALL], [IMAGE]],
     [[IDLE, REHEARSAL]],
-    [[PACKAGE, OFFLINE, ONNXRUNTIME, ARM_BOARD], [API], [TESTS]],
-    [[TIMING, FAULT_TABLE, HOMES], [COMPUTE, PARITY]],
-    [[SOAK], [NETLAB, DEPLOY], [SWARMS], [INSTALLED], [WEEK]],
+    [[PACKAGE, OFFLINE, ONNXRUNTIME, ARM_BOARD, HOMES], [API, GOLDEN], [TESTS]],
+    [[TIMING, FAULT_TABLE], [COMPUTE, PARITY, WEEK]],
+    [[SOAK], [NETLAB, DEPLOY], [SWARMS], [INSTALLED]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
@@ -136,5 +137,5 @@ beside those that measure silence, and none beside the rehearsal, whose daemons 
 load. The virtual Pi needs a core: its clock runs on while it waits for one, and systemd's watchdog
 then kills the daemon. API runs before the last phase, because one test needs 12 GB of free memory.
 The labs of SOAK and NETLAB have priority and take one core. INSTALLED and the two workers of SWARMS
-share the other. WEEK has no deadline, and runs on the time that they all leave.
+share the other. COMPUTE, PARITY and WEEK have no deadline, and run on the time that TIMING leaves.
 """
