@@ -128,7 +128,7 @@ PHASES = [
     [[IDLE, REHEARSAL]],
     [[PACKAGE, OFFLINE, ONNXRUNTIME, ARM_BOARD, HOMES], [API, GOLDEN], [TESTS]],
     [[TIMING, FAULT_TABLE], [COMPUTE, PARITY, WEEK]],
-    [[SOAK], [NETLAB, DEPLOY], [SWARMS], [INSTALLED]],
+    [[SOAK], [NETLAB], [DEPLOY], [SWARMS], [INSTALLED]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
@@ -136,6 +136,6 @@ IDLE depends most on the host, so it follows the installation at once. Only a yi
 beside those that measure silence, and none beside the rehearsal, whose daemons read the host's
 load. The virtual Pi needs a core: its clock runs on while it waits for one, and systemd's watchdog
 then kills the daemon. API runs before the last phase, because one test needs 12 GB of free memory.
-The labs of SOAK and NETLAB have priority and take one core. INSTALLED and the two workers of SWARMS
+The labs of SOAK and NETLAB have priority and take one core. DEPLOY, INSTALLED and SWARMS
 share the other. COMPUTE, PARITY and WEEK have no deadline, and run on the time that TIMING leaves.
 """
