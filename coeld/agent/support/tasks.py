@@ -56,8 +56,8 @@ def aligned_delay_s(interval_s: float, phase_s: float = 0.0) -> float:
     """Return the time until the loop's clock is `phase_s` past a multiple of `interval_s`.
 
     Periodic tasks that wait this long share one wake-up. On an idle device, waking up with cold
-    caches costs more than most of them do. Those that scan the disk in a thread each take a phase
-    of their own, because threads that run together hand over the GIL at every system call.
+    caches costs more than most of them do. The longest scans of the disk take different
+    phases, because threads that run together hand over the GIL at every system call.
     """
     now_s = asyncio.get_running_loop().time() + EARLY_S
     return EARLY_S + interval_s - (now_s - phase_s) % interval_s
