@@ -14,7 +14,7 @@ import uvloop
 
 from coeld.agent.bus import garbage
 from coeld.agent.bus.broker import EmbeddedBroker
-from coeld.agent.bus.patches import close, limit_client, write_while_open
+from coeld.agent.bus.patches import close, disconnection, limit_client, write_while_open
 from coeld.agent.bus.topics import Topics
 from coeld.swarm.events import NeighbourLost
 from lab.waiting import until_async
@@ -48,6 +48,24 @@ def test_a_reset_behind_unread_messages_is_a_lost_connection() -> None:
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         assert uvloop.run(scenario(server)) == []
+
+
+def test_a_broker_that_hangs_up_is_noticed_without_reading_messages() -> None:
+    async def scenario(server: socket.socket) -> None:
+        client = aiomqtt.Client(*server.getsockname())
+        connecting = asyncio.create_task(client.__aenter__())
+        with (await asyncio.to_thread(server.accept))[0] as broker:
+            ended = asyncio.create_task(disconnection(client))
+            await asyncio.to_thread(broker.recv, 1000)
+            broker.sendall(CONNACK)
+            await connecting
+            assert not ended.done()
+        with pytest.raises(aiomqtt.MqttError, match="the connection has ended"):
+            await asyncio.wait_for(ended, WAIT_S)
+        await close(client, 1)
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        uvloop.run(scenario(server))
 
 
 def test_a_broker_may_hang_up_just_after_the_attempt_was_cancelled() -> None:
