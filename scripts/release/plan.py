@@ -15,7 +15,8 @@ OWN_STEPS = (
     *("api", "broker", "clients", "promises", "fuzz"),
     *("faults", "netlab", "installed", "native", "sim", "golden"),
 )
-DEPLOY_TESTS = [f"tests/installed/test_deploy{each}.py" for each in ("", "_upgrade", "_rolling")]
+DEPLOY_TESTS = "tests/installed/test_deploy.py", "tests/installed/test_deploy_upgrade.py"
+ROLLING_TESTS = "tests/installed/test_deploy_rolling.py"
 MANUAL = "README.md", "docs", ":!docs/benchmarks.md"
 """Tests run the commands and programs that these pages show."""
 FAULTS = "benchmarks/*.py", "tests/golden/text.txt"
@@ -86,9 +87,10 @@ SWARMS = suite("swarms", f"{workers(2)} tests/faults", 120)
 NETLAB = suite("netlab", "tests/netlab", 90)
 MACHINES = "systemd-container pipx"
 DEPLOY = suite("deploy", " ".join(DEPLOY_TESTS), 120, "package", packages=MACHINES)
+ROLLING = suite("rolling", ROLLING_TESTS, 60, "package", packages=MACHINES)
 INSTALLED = suite(
     "installed",
-    " ".join(["tests/installed", *(f"--ignore={file}" for file in DEPLOY_TESTS)]),
+    " ".join(["tests/installed", *(f"--ignore={file}" for file in (*DEPLOY_TESTS, ROLLING_TESTS))]),
     120,
     "package",
     "image",
@@ -128,7 +130,7 @@ PHASES = [
     [[IDLE, REHEARSAL]],
     [[PACKAGE, OFFLINE, ONNXRUNTIME, ARM_BOARD, HOMES], [API, GOLDEN], [TESTS]],
     [[TIMING, FAULT_TABLE], [COMPUTE, PARITY, WEEK]],
-    [[SOAK], [NETLAB], [DEPLOY], [SWARMS], [INSTALLED]],
+    [[SOAK], [NETLAB, ROLLING], [DEPLOY], [SWARMS], [INSTALLED]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
@@ -136,6 +138,6 @@ IDLE depends most on the host, so it follows the installation at once. Only a yi
 beside those that measure silence, and none beside the rehearsal, whose daemons read the host's
 load. The virtual Pi needs a core: its clock runs on while it waits for one, and systemd's watchdog
 then kills the daemon. API runs before the last phase, because one test needs 12 GB of free memory.
-The labs of SOAK and NETLAB have priority and take one core. DEPLOY, INSTALLED and SWARMS
-share the other. COMPUTE, PARITY and WEEK have no deadline, and run on the time that TIMING leaves.
+The labs of SOAK and NETLAB have priority and take one core. The other steps of that phase share
+the rest. COMPUTE, PARITY and WEEK have no deadline, and run on the time that TIMING leaves.
 """
