@@ -49,8 +49,8 @@ CONFIDENCE_LEVELS: Final = 4
 LEVEL_GAIN: Final = 1 / 128
 """What a level means is a property of the head, and changes more slowly than the text."""
 PROBE_SHARE: Final = 0.005
-"""While drafts do not pay, this share of the decode time goes to unverified predictions that track
-acceptance."""
+"""While drafts do not pay, this share of the decode time goes to unverified predictions, called
+probes, that track acceptance and the head's speed."""
 PLAIN_PERIOD: Final = 32
 """One of so many passes has no draft, which keeps the time of a plain pass up to date."""
 RETRY_PASSES: Final = 16
@@ -127,6 +127,7 @@ class Drafter:
         self._idle_s += times.token_s
         if self._passes % PLAIN_PERIOD == 0:
             return []
+        self.step_s = min(self.step_s, times.token_s)  # or a stall would put off the next probe
         step_cost = self.step_s / times.token_s
         gain, count = best_draft(self.acceptance, times.draft_cost + step_cost, 1.0)
         if found := request.draft(times.draft_cost, max(gain, DRAFT_GAIN_MIN)):
@@ -171,7 +172,7 @@ class Drafter:
         self, request: Request, pipeline: Pipeline, verifying: float, predicting: float
     ) -> list[int]:
         """Return a draft. `verifying` and `predicting` are the costs of one more token, as the
-        tokens that decoding would yield in that time."""
+        tokens that decoding would yield in that time. In a probe, `verifying` is infinite."""
         first, stop, draft = self._stop - len(self._hidden), self._stop, []
         if not self._read or self._read.stop < first or stop - self._read.start > CONTEXT_TOKENS:
             self._read = range(first, first)
@@ -188,7 +189,10 @@ class Drafter:
             draft.append(token)
             if len(draft) == room or accepted * self.acceptance <= verifying + predicting:
                 break
-        self.step_s += GAIN * ((self._clock() - started_s) / len(self._predicted) - self.step_s)
+        step_s = (self._clock() - started_s) / len(self._predicted)
+        if verifying == math.inf:  # probes are too rare for an average to forget a stall
+            self.step_s = min(self.step_s, step_s)
+        self.step_s += GAIN * (step_s - self.step_s)
         self._idle_s, self._failures = 0.0, 0
         return draft
 
