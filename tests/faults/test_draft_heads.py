@@ -49,12 +49,20 @@ def test_a_head_that_one_member_adds_is_shared_by_all(tmp_path, capsys) -> None:
         assert answer(second)[1]["sent_bytes"], "one device has answered alone"
         blobs = store.manifest("m").blobs()
         until(lambda: all(Store(root).has(ref) for root in roots for ref in blobs))
-        until(lambda: "drafts were right" in overview(get_status(third.socket), 0))
         at_second, report = ["--config", str(second.config)], tmp_path / "report.md"
-        assert main(["bench", "--swarm", *at_second]) == 0
-        assert "In the swarm, drafts were right" in " ".join(capsys.readouterr().out.split())
-        main(["doctor", "--report", str(report), *at_second])
-        assert "drafts were right" in " ".join(report.read_text().split())
+
+        def bench() -> str:
+            assert main(["bench", "--swarm", *at_second]) == 0
+            return " ".join(capsys.readouterr().out.split())
+
+        def doctor() -> str:
+            main(["doctor", "--report", str(report), *at_second])
+            return " ".join(report.read_text().split())
+
+        # Each describes one answer, which has no drafts while the engine measures no gain in them.
+        until(lambda: drafts() and "drafts were right" in overview(get_status(third.socket), 0))
+        until(lambda: "In the swarm, drafts were right" in bench())
+        until(lambda: drafts() and "drafts were right" in doctor())
         (stage,) = get_status(second.socket).node.routes.stages
         next(d for d in (first, third) if get_status(d.socket).node.me in stage.devices).kill()
         until(drafts)
