@@ -17,6 +17,7 @@ OWN_STEPS = (
 )
 DEPLOY_TESTS = "tests/installed/test_deploy.py", "tests/installed/test_deploy_upgrade.py"
 ROLLING_TESTS = "tests/installed/test_deploy_rolling.py"
+SERVICE_TESTS = "tests/installed/test_service.py", "tests/installed/test_ways.py"
 MANUAL = "README.md", "docs", ":!docs/benchmarks.md"
 """Tests run the commands and programs that these pages show."""
 FAULTS = "benchmarks/*.py", "tests/golden/text.txt"
@@ -88,9 +89,11 @@ NETLAB = suite("netlab", "tests/netlab", 90)
 MACHINES = "systemd-container pipx"
 DEPLOY = suite("deploy", " ".join(DEPLOY_TESTS), 120, "package", packages=MACHINES)
 ROLLING = suite("rolling", ROLLING_TESTS, 60, "package", packages=MACHINES)
+SERVICE = suite("service", " ".join(SERVICE_TESTS), 60, "package", packages=MACHINES)
+ELSEWHERE = *DEPLOY_TESTS, ROLLING_TESTS, *SERVICE_TESTS
 INSTALLED = suite(
     "installed",
-    " ".join(["tests/installed", *(f"--ignore={file}" for file in (*DEPLOY_TESTS, ROLLING_TESTS))]),
+    " ".join(["tests/installed", *(f"--ignore={file}" for file in ELSEWHERE)]),
     120,
     "package",
     "image",
@@ -130,7 +133,7 @@ PHASES = [
     [[IDLE, REHEARSAL]],
     [[PACKAGE, OFFLINE, ONNXRUNTIME, ARM_BOARD, HOMES], [API, GOLDEN], [TESTS]],
     [[TIMING, FAULT_TABLE], [COMPUTE, PARITY, WEEK]],
-    [[SOAK], [NETLAB, ROLLING], [DEPLOY], [SWARMS], [INSTALLED]],
+    [[SOAK, SERVICE], [NETLAB, ROLLING], [DEPLOY], [SWARMS], [INSTALLED]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
 
