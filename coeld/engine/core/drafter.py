@@ -103,6 +103,8 @@ class Drafter:
         """These tokens were predicted to follow the last one that the head has read."""
         self._passes = self._retry_at = self._failures = 0
         self._idle_s = 0.0
+        self._is_probing = False
+        """The latest prediction is a probe."""
 
     def observe(self, segment: Segment, stop: int, hidden: Rows | None) -> None:
         """Take the hidden states of a segment's outputs, which were accepted up to `stop`."""
@@ -127,13 +129,15 @@ class Drafter:
         self._idle_s += times.token_s
         if self._passes % PLAIN_PERIOD == 0:
             return []
-        self.step_s = min(self.step_s, times.token_s)  # or a stall would put off the next probe
+        if not self._is_probing:  # a stall during drafts must not put off the first probe
+            self.step_s = min(self.step_s, times.token_s)
         step_cost = self.step_s / times.token_s
         gain, count = best_draft(self.acceptance, times.draft_cost + step_cost, 1.0)
         if found := request.draft(times.draft_cost, max(gain, DRAFT_GAIN_MIN)):
             return found
         if not request.draft_room or not (count or self._idle_s * PROBE_SHARE >= self.step_s):
             return []
+        self._is_probing = not count
         started_s, verifying = self._clock(), gain * times.draft_cost if count else math.inf
         try:
             draft = self._predict(request, pipeline, verifying, gain * step_cost)
@@ -172,7 +176,7 @@ class Drafter:
         self, request: Request, pipeline: Pipeline, verifying: float, predicting: float
     ) -> list[int]:
         """Return a draft. `verifying` and `predicting` are the costs of one more token, as the
-        tokens that decoding would yield in that time. In a probe, `verifying` is infinite."""
+        tokens that decoding would yield in that time."""
         first, stop, draft = self._stop - len(self._hidden), self._stop, []
         if not self._read or self._read.stop < first or stop - self._read.start > CONTEXT_TOKENS:
             self._read = range(first, first)
@@ -190,7 +194,7 @@ class Drafter:
             if len(draft) == room or accepted * self.acceptance <= verifying + predicting:
                 break
         step_s = (self._clock() - started_s) / len(self._predicted)
-        if verifying == math.inf:  # probes are too rare for an average to forget a stall
+        if self._is_probing:  # probes are too rare for an average to forget a stall
             self.step_s = min(self.step_s, step_s)
         self.step_s += GAIN * (step_s - self.step_s)
         self._idle_s, self._failures = 0.0, 0

@@ -9,7 +9,7 @@ from coeld.engine.core.pass_times import PassTimes
 from coeld.engine.core.request import Request
 from coeld.engine.core.sampler import Likely
 from coeld.engine.serving.bench.measure import TokenCollector
-from lab.engines.clocks import ManualClock
+from lab.engines.clocks import TOKEN_S, ManualClock
 
 
 class SureDrafter(Drafter):
@@ -31,27 +31,39 @@ def test_a_draft_is_shorter_the_more_a_token_costs(verifying, predicting, length
 
 
 class TimedDrafter(Drafter):
-    """Each token of its head takes `took_s`."""
+    """Drafts for one request, whose passes take TOKEN_S."""
 
-    took_s = 0.0
+    def __init__(self):
+        super().__init__(None, ManualClock())
+        self.request = Request("r", [1], 50, TokenCollector())
+        self._sequence, self._stop = self.request.sequence, self.request.computed
+
+    def drafts(self, passes, head_s):
+        """Each token of the head takes `head_s`."""
+        self._head_s = head_s
+        return [self.draft(self.request, None, PassTimes(TOKEN_S)) for _ in range(passes)]
 
     def _open(self, _pipeline):
         return True
 
     def _guesses(self, _request, _pipeline):
         while True:
-            self._clock.advance(self.took_s)
+            self._clock.advance(self._head_s)
             yield Likely(7, logprob=0.0)
 
 
-@pytest.mark.parametrize("stall_s", [0.1, 5.0])
+@pytest.mark.parametrize("stall_s", [1.0, 20.0])
 def test_drafts_resume_at_the_first_probe_after_a_stall(stall_s) -> None:
-    request, times = Request("r", [1], 50, TokenCollector()), PassTimes(token_s=0.01)
-    drafter = TimedDrafter(None, ManualClock())
-    drafter._sequence, drafter._stop = request.sequence, request.computed
-    drafter.took_s = stall_s
-    assert drafter.draft(request, None, times)
-    drafter.took_s = times.token_s / 10
-    drafts = [drafter.draft(request, None, times) for _ in range(round(1 / PROBE_SHARE) + 3)]
+    drafter = TimedDrafter()
+    assert all(drafter.drafts(1, stall_s))
+    drafts = drafter.drafts(round(1 / PROBE_SHARE) + 3, TOKEN_S / 10)
     assert not drafts[0]
     assert drafts[-1]
+
+
+def test_a_head_that_stays_slow_gets_only_the_probes_share_of_the_time() -> None:
+    drafter, passes, head_s = TimedDrafter(), 40_000, 10 * TOKEN_S
+    drafter.drafts(passes, head_s)
+    before_s = drafter.request.stats.draft_s
+    assert not any(drafter.drafts(passes, head_s))
+    assert 0 < drafter.request.stats.draft_s - before_s < 2 * PROBE_SHARE * passes * TOKEN_S
