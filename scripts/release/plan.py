@@ -90,10 +90,10 @@ MACHINES = "systemd-container pipx"
 DEPLOY = suite("deploy", " ".join(DEPLOY_TESTS), 120, "package", packages=MACHINES)
 ROLLING = suite("rolling", ROLLING_TESTS, 60, "package", packages=MACHINES)
 SERVICE = suite("service", " ".join(SERVICE_TESTS), 60, "package", packages=MACHINES)
-ELSEWHERE = *DEPLOY_TESTS, ROLLING_TESTS, *SERVICE_TESTS
+FILES_OF_OTHER_STEPS = *DEPLOY_TESTS, ROLLING_TESTS, *SERVICE_TESTS
 INSTALLED = suite(
     "installed",
-    " ".join(["tests/installed", *(f"--ignore={file}" for file in ELSEWHERE)]),
+    " ".join(["tests/installed", *(f"--ignore={file}" for file in FILES_OF_OTHER_STEPS)]),
     120,
     "package",
     "image",
