@@ -69,10 +69,14 @@ class Device:
             disk_bytes,
             lambda _name: self.holders,
             lambda _name: self.releases,
+            self._listed,
             lambda: self.swarm,
             lambda lots, _form: self.loaded.append(tuple(lots)),
             self._note,
         )
+
+    def _listed(self, name: str) -> list[Release]:
+        return [self.store.manifest(name).release] if self.store.changed(name) else []
 
     def _note(self, event: Event) -> None:
         (self.store_checks if isinstance(event, StoreChecked) else self.events).append(event)

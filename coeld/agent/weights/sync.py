@@ -31,7 +31,7 @@ from coeld.agent.weights.downloader import Downloader, Releases
 from coeld.agent.weights.draft_head_sync import DraftHeadSync, HeadSources
 from coeld.agent.weights.rate import Rate
 from coeld.agent.weights.table_sync import TableSync
-from coeld.agent.weights.upgrade import Upgrader
+from coeld.agent.weights.upgrade import Listed, Upgrader
 from coeld.errors import CoeldError, DiskFull, FetchFailed, ModelError
 from coeld.host.disk_threads import Refresher
 from coeld.ids import Lot
@@ -101,6 +101,7 @@ class ModelSync:
         disk_bytes: int,
         holders: Releases,
         releases: Releases,
+        listed: Listed,
         wanted: Callable[[], Wanted],
         load: Callable[[Sequence[Lot], LotForm], None],
         emit: Callable[[SlotEvent], None],
@@ -130,7 +131,7 @@ class ModelSync:
         self._downloader = Downloader(
             store, name, incoming, self.budget, holders, preempted=self._has_orders
         )
-        self._upgrader = Upgrader(store, self._downloader, releases, wanted, emit)
+        self._upgrader = Upgrader(store, self._downloader, releases, listed, wanted, emit)
         self._table = TableSync(store, self._downloader, self.budget)
         self._draft_head = DraftHeadSync(store, self._index, self._downloader, head_sources, emit)
 

@@ -122,6 +122,9 @@ class Transfers:
             if served and release <= served.release
         ]
 
+    def _listed(self, name: str) -> list[Release]:
+        return [each.release for each in self._node.view.devices.me.installed if each.name == name]
+
     def _head_sources(self, model: ModelDemand) -> list[HttpPeer]:
         others = [record for record in self._node.view.devices.others if record.blob_port]
         return [
@@ -138,6 +141,7 @@ class Transfers:
             self._device.disk_mb * 1_000_000,
             lambda name: self._peers(name, self._node.view.holders(name)),
             lambda name: self._peers(name, self._node.view.releases(name)),
+            self._listed,
             lambda: self._node.view.slots[client.index].wanted_on_disk(),
             client.load,
             client.emit,

@@ -8,7 +8,7 @@ removed when no device has one open any more.
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from coeld.agent.weights.adoption import adopt
@@ -24,6 +24,9 @@ from coeld.swarm.storage.disk import Wanted
 from coeld.wire.records import Release
 from coeld.wire.rollout import RolloutProgress
 
+Listed = Callable[[str], Iterable[Release]]
+"""Returns the version of a model that the last scan of the store has found, if there is one."""
+
 log = logging.getLogger(__name__)
 
 
@@ -35,12 +38,14 @@ class Upgrader:
         store: Store,
         downloader: Downloader,
         releases: Releases,
+        listed: Listed,
         wanted: Callable[[], Wanted],
         emit: Callable[[SlotEvent], None],
     ) -> None:
         self._store = store
         self._downloader = downloader
         self._releases = releases
+        self._listed = listed
         self._wanted = wanted
         self._emit = emit
         self._installed: Manifest | None = None
@@ -59,6 +64,8 @@ class Upgrader:
     async def step(self, opened: ModelDemand) -> bool:
         """Return whether there was anything to do. Raises CoeldError, OSError."""
         current = release_of(opened)
+        if self._is_settled(opened.name, current):
+            return False
         manifest = self._target_manifest = await self._newest(opened.name, current)
         if manifest is None:
             await self._remove_older(opened.name, current)
@@ -100,6 +107,16 @@ class Upgrader:
         else:  # without its manifest, assume that it needs as much as the open version
             demand = replace(opened, version=release.version, model=release.model)
         self._emit(ReleaseFound(demand, progress))
+
+    def _is_settled(self, name: str, current: Release) -> bool:
+        """Return whether the open version is the only one, as far as that is known without the
+        disk. Asking the disk takes a thread, which is costly for an idle device."""
+        return (
+            self.target is None
+            and self._retired_at == self._store_state
+            and current in self._listed(name)
+            and all(release == current for release, _ in self._releases(name))
+        )
 
     def _needed(self, manifest: Manifest) -> list[BlobRef]:
         """Return what the switch needs: the lots served now are likely to be served after it."""

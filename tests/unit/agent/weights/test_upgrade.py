@@ -67,6 +67,25 @@ def test_a_newer_version_of_another_device_is_fetched_and_then_ready(
     assert all(device.store.has(ref) for ref in device.store.manifest("tiny").blobs())
 
 
+def test_an_idle_device_leaves_the_disk_alone_until_a_version_is_listed(
+    tmp_path, two_versions, monkeypatch
+) -> None:
+    device = device_with(two_versions, tmp_path / "d")
+    upgrader, (first, second) = device.weights._upgrader, two_versions.versions("tiny")
+    listed, asked, changed = [first.release], [], device.store.changed
+    monkeypatch.setattr(upgrader, "_listed", lambda _name: listed)
+    monkeypatch.setattr(device.store, "changed", lambda name: asked.append(name) or changed(name))
+
+    def asks_the_disk() -> bool:
+        asked.clear()
+        asyncio.run(upgrader.step(device.open))
+        return bool(asked)
+
+    assert [asks_the_disk(), asks_the_disk()] == [True, False]
+    listed[0] = second.release
+    assert asks_the_disk()
+
+
 def test_where_the_disk_is_short_what_is_served_now_is_enough(tmp_path, two_versions) -> None:
     device = device_with(two_versions, tmp_path / "d")  # nothing to spare
     asyncio.run(against(device, two_versions, reaches(device, RolloutProgress.READY)))
