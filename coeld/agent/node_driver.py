@@ -52,6 +52,8 @@ class NodeDriver:
         self._inbox, self._bus = parts.inbox, parts.bus
         self._clock = asyncio.get_running_loop().time
         self._relapses = parts.relapses
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_deadline = 0.0
         self.changed = asyncio.Event()
         """This is set when the node does something that may change the verdict."""
 
@@ -59,7 +61,10 @@ class NodeDriver:
         """Drive the node until cancelled."""
         with closing(self._parts.gossip), closing(self._parts.node):
             saving = run_until(self._relapses.run(), self._parts.speeds.run())
-            await run_until(saving, self._drive())
+            try:
+                await run_until(saving, self._drive())
+            finally:
+                self._stop_timer()
 
     async def _drive(self) -> None:
         """Events that wait are decided on together. A slow device that decided on each would
@@ -89,15 +94,24 @@ class NodeDriver:
 
     async def _next_event(self) -> Event:
         """Return the next event, or Tick if the node's deadline comes first."""
-        wait_s = self._parts.core.deadline - self._clock()
-        if wait_s <= 0:
+        deadline = self._parts.core.deadline
+        if deadline <= self._clock():
             await asyncio.sleep(0)
             return Tick() if self._inbox.empty() else self._inbox.get_nowait()
-        try:
-            async with asyncio.timeout(wait_s + TIMER_S):
-                return await self._inbox.get()
-        except TimeoutError:
-            return Tick()
+        if self._timer is None or deadline != self._timer_deadline:  # few events change it
+            self._stop_timer()
+            self._timer = asyncio.get_running_loop().call_at(deadline + TIMER_S, self._tick)
+            self._timer_deadline = deadline
+        return await self._inbox.get()
+
+    def _tick(self) -> None:
+        self._timer = None
+        if self._inbox.empty():
+            self._inbox.put_nowait(Tick())
+
+    def _stop_timer(self) -> None:
+        if self._timer:
+            self._timer.cancel()
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Report | Connect | Disconnect | AssignSlot | LoadLots | SaveRelapses):

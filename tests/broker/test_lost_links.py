@@ -12,7 +12,7 @@ import aiomqtt
 import pytest
 import uvloop
 
-from coeld.agent.bus import garbage
+from coeld.agent.bus import garbage, patches
 from coeld.agent.bus.broker import EmbeddedBroker
 from coeld.agent.bus.patches import close, disconnection, limit_client, write_while_open
 from coeld.agent.bus.topics import Topics
@@ -21,7 +21,7 @@ from lab.waiting import until_async
 from tests.fakes.bus import WAIT_S, Station, linked
 from tests.harness.mqtt_packets import connect
 
-CONNACK, PUBLISH = b"\x20\x02\0\0", b"\x30\x04\0\x01tx"
+CONNACK, PUBLISH, PINGREQ = b"\x20\x02\0\0", b"\x30\x04\0\x01tx", b"\xc0\0"
 
 
 def test_a_reset_behind_unread_messages_is_a_lost_connection() -> None:
@@ -66,6 +66,28 @@ def test_a_broker_that_hangs_up_is_noticed_without_reading_messages() -> None:
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         uvloop.run(scenario(server))
+
+
+def test_a_client_pings_when_the_agent_wakes_up_anyway(monkeypatch) -> None:
+    intervals_s = []
+    monkeypatch.setattr(patches, "aligned_delay_s", lambda s: intervals_s.append(s) or 0.01)
+
+    async def scenario(server: socket.socket) -> bytes:
+        client = aiomqtt.Client(*server.getsockname(), keepalive=1)
+        patches.share_wake_ups(client)
+        connecting = asyncio.create_task(client.__aenter__())
+        with (await asyncio.to_thread(server.accept))[0] as broker:
+            broker.settimeout(WAIT_S)
+            await asyncio.to_thread(broker.recv, 1000)
+            broker.sendall(CONNACK)
+            await connecting
+            received = await asyncio.to_thread(broker.recv, 1000)
+            await close(client, 1)
+        return received
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        assert uvloop.run(scenario(server)) == PINGREQ
+    assert {*intervals_s} == {patches.MISC_S}
 
 
 def test_a_broker_may_hang_up_just_after_the_attempt_was_cancelled() -> None:

@@ -26,6 +26,7 @@ from coeld.agent.bus.patches import (
     has_sent_all,
     limit_client,
     publish_now,
+    share_wake_ups,
     write_while_open,
 )
 from coeld.agent.bus.topics import Topics, client_id
@@ -202,6 +203,7 @@ class BrokerLink:
         )
         limit_client(client, CONNECT_S, PACKET_BYTES_MAX)
         write_while_open(client)
+        share_wake_ups(client)
         if "%" in self.address[0]:
             connect_through_adapter(client, self.address)
         if self._accounts:

@@ -9,14 +9,18 @@ import contextlib
 import select
 import socket
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Final
 
 import aiomqtt
 from amqtt.broker import Broker
 from amqtt.mqtt.publish import PublishPacket
 from amqtt.session import Session
 
+from coeld.agent.support.tasks import aligned_delay_s
 from coeld.host.tcp import Address, begin_connect, check_connected
+
+MISC_S: Final = 1.0
+"""paho asks for its periodic work to be done this often."""
 
 
 class Subscriptions(dict[str, list[tuple[Session, int]]]):
@@ -73,6 +77,17 @@ def write_while_open(client: aiomqtt.Client) -> None:
         loop.call_soon_threadsafe(watch, sock)
 
     paho.on_socket_register_write = wanted
+
+
+def share_wake_ups(client: aiomqtt.Client) -> None:
+    """Do paho's periodic work, such as pings, when the agent wakes up anyway. aiomqtt would wake it
+    once a second for each connection."""
+
+    async def work() -> None:
+        while not client._client.loop_misc():  # noqa: ASYNC110 - until paho returns an error
+            await asyncio.sleep(aligned_delay_s(MISC_S))
+
+    client._misc_loop = work  # type: ignore[method-assign]
 
 
 def publish_now(client: aiomqtt.Client, topic: str, payload: bytes, retain: bool) -> None:
