@@ -31,7 +31,8 @@ from coeld.swarm.events import Event, StorageChecked
 from coeld.wire.records import PATH_CHARS_MAX
 from coeld.wire.status_host import DamageStatus, StorageStatus
 
-POLL_S: Final = 2.0
+POLL_S: Final = 4.0
+"""The small files and the state of the disks are checked for changes this often."""
 RETRY_S: Final = 60.0
 """A repair that a busy store or an I/O error has put off is tried again after this long."""
 SCRUB_GAP_S: Final = 600.0

@@ -10,7 +10,7 @@ from coeld.wire.status import DaemonStatus
 
 SETTLE_S: Final = 1.0
 """The verdict is read this long after a change, so that passing states stay out of the log."""
-IDLE_S: Final = 15.0
+IDLE_S: Final = 60.0
 """Without news from the node it is read this often, which costs an idle device little."""
 
 log = logging.getLogger(__name__)
