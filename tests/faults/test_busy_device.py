@@ -57,13 +57,14 @@ def test_a_busy_device_is_left_out_and_then_computes_again(granite_store, tmp_pa
 
 @contextmanager
 def throttled(pid: int):
-    """Stop a process for four fifths of the time. No sensor shows that, and no rival."""
+    """Stop a process for four fifths of the time. No sensor shows that, and no rival. Each SIGCONT
+    wakes all its threads, which in much shorter cycles would rival the one that computes."""
     done = threading.Event()
 
     def cycle() -> None:
-        while not done.wait(0.002):
+        while not done.wait(0.01):
             os.kill(pid, signal.SIGSTOP)
-            done.wait(0.008)
+            done.wait(0.04)
             os.kill(pid, signal.SIGCONT)
 
     (thread := threading.Thread(target=cycle)).start()
