@@ -9,7 +9,6 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from itertools import pairwise
 from typing import Any, NamedTuple
 
 from coeld.ids import Lot
@@ -329,15 +328,13 @@ class Bench:
     def _watch(
         self, chat: Chat, lost: Sequence[Member], first: int, last: int
     ) -> tuple[float, float]:
-        """Return the longest wait for one of these pieces, and the most disk traffic during any of
-        the waits. A sum would include the experts that a cold standby reads for every token."""
-        waits_s, totals_mb = [], [0.0]
+        """Return the longest wait for one of these pieces, and the disk traffic until its end."""
+        found = []
         for piece in range(first, last):
             times_s = [*chat.until(piece + 1, or_end=True).times_s, chat.ended_s]
             if piece < len(times_s):
-                waits_s.append(times_s[piece] - times_s[piece - 1])
-                totals_mb.append(self.disk_mb(lost))
-        return max(waits_s), max(after - before for before, after in pairwise(totals_mb))
+                found.append((times_s[piece] - times_s[piece - 1], self.disk_mb(lost)))
+        return max(found)
 
     def checked(self, row: Row, chat: Chat) -> Row:
         """Compare the answer with the undisturbed one, and then that of every device."""

@@ -12,7 +12,7 @@ undisturbed swarm, every device repeats it and becomes ready, and these counts k
 
     tokens again    in the longest replay; at most a KV page, or two with recurrent layers
     deadlines       that the answer waited for in sequence; none after a kill, one after silence
-    disk MB         in one gap between pieces; at most twice what only the victim had in memory
+    disk MB         until the answer resumed; at most twice what only the victim had in memory
     others blamed   healthy devices that another healthy one has excluded; none
 
 A scene says where its limits differ. The pause is the longest gap between two pieces, or the time
