@@ -140,6 +140,8 @@ class GroupStage:
                 self._discard(batch, error)
                 raise error
         self._rank.seal()
+        if self._rank.has_filled_page:  # the route may change before the next pass
+            self._post(frames.Free([]))
         self._account(batch, usage, time.monotonic() - started_s)
         if logits is None:
             return self._rank.outputs(batch, hidden)

@@ -210,6 +210,11 @@ class Rank:
                 self._local.kv.seal(table, final)
                 self._newly_sealed += ((table, page.sealed & some) for page, some in unsealed)
 
+    @property
+    def has_filled_page(self) -> bool:
+        """Return whether the last `seal` has added a page, until `account_copies`."""
+        return bool(self._newly_sealed)
+
     def account_copies(self, usage: Usage) -> None:
         """Add the copies that the whole stage sends of the pages that were just sealed."""
         while self._newly_sealed and (routes := self._local.peers.board.table):

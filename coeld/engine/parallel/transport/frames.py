@@ -206,7 +206,8 @@ class Draft(PeerMessage):
 
 
 class Free(PeerMessage):
-    """End these sequences. There is no reply."""
+    """End these sequences, if any. It also tells a rank that the checksums of the last pass have
+    agreed, so its full pages may be copied. There is no reply."""
 
     sequences: list[Natural]
 

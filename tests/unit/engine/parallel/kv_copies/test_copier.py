@@ -142,6 +142,20 @@ def test_a_planned_switch_waits_for_a_page_that_fills_soon(device, exact, length
     assert exact(request)
 
 
+@pytest.mark.parametrize("lost", [1, 2])
+def test_a_rank_copies_a_page_without_waiting_for_the_next_pass(device, exact, lost) -> None:
+    devices = routed([device(node) for node in (A, B, C)], GROUP)
+    asked = devices[0]
+    request = asked.until(begin(asked, PROMPT[: 2 * PAGE_TOKENS - 2], 8), 3)
+    assert request.computed == 2 * PAGE_TOKENS
+    assert asked.scheduler.pipeline.resume()  # the ranks have read what was sent to them
+    drain(*devices)
+    devices[lost].server.close()
+    asked.finish()
+    assert request.stats.computed_tokens == len(request.tokens) - 1
+    assert exact(request)
+
+
 def test_a_device_that_returns_is_given_longer_than_one_that_leaves(device, exact):
     devices = asked, _returning = routed([device(A), device(B)], [Span(B, 0, LAYERS)])
     table = asked.model.board.table
