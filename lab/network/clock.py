@@ -57,7 +57,7 @@ class _Device(ctypes.Structure):
         ("disk_ns_per_byte", c_double),
         ("disk_latency_ns", c_int64),
         ("late_ns", c_int64),
-        ("cpu_ns", c_int64),
+        ("cpu_ns", c_int64 * 2),
         ("disk_bytes", c_int64),
         ("private", c_int64 * 5),
     )

@@ -96,6 +96,24 @@ def test_the_threads_of_a_device_share_one_core(lab: Lab) -> None:
     assert run(lab, "a", code, setup)[0] >= 0.25
 
 
+def test_a_nice_thread_gets_a_small_part_of_a_busy_core(lab: Lab) -> None:
+    setup = (
+        "import hashlib\n"
+        "data, rounds = bytes(1 << 19), []\n"
+        "def work(): hashlib.sha256(data), os.write(1, b'')  # it pauses without the GIL\n"
+        "def nicely():\n"
+        "    nice = os.getpriority(os.PRIO_PROCESS, 0) + 10\n"
+        "    os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), nice)\n"
+        "    while True: rounds.append(work())"
+    )
+    code = (
+        "threading.Thread(target=nicely, daemon=True).start()\n"
+        "for _ in range(300): work()\n"
+        "assert 0 < len(rounds) < 150, len(rounds)"
+    )
+    run(lab, "a", code, setup)
+
+
 def test_other_threads_run_during_a_long_call_into_c(lab: Lab) -> None:
     setup = (
         "import ctypes\n"

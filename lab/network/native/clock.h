@@ -25,7 +25,7 @@ typedef struct {
     double disk_ns_per_byte;
     int64_t disk_latency_ns;
     _Atomic int64_t late_ns;      /* time lost because the host could not keep up */
-    _Atomic int64_t cpu_ns;       /* used by all its threads, and for receiving packets */
+    _Atomic int64_t cpu_ns[2];    /* used by its usual threads and for receiving packets; by nice threads */
     _Atomic int64_t disk_bytes;   /* read and written */
     _Atomic int64_t disk_free_ns; /* when its disk has finished all requests */
     _Atomic int64_t event_ns;     /* when the latest event that can wake a thread was due, */

@@ -30,6 +30,7 @@
 #include <sys/epoll.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
+#include <sys/resource.h>
 #include <sys/select.h>
 #include <sys/sendfile.h>
 #include <sys/socket.h>
@@ -48,6 +49,7 @@ typedef struct timespec Time;
 #define LONG_CALL_NS (50 * MILLISECOND)    /* of CPU time in one call from Python */
 #define TCP_TIMER_MAX_US 200000            /* the kernel's limit */
 enum { SHARERS_MAX = 4, DISK_BYTES_MIN = 1 << 16, AIO_MAX = 512, AIO_CONTEXTS_MAX = 1024 };
+enum { NICE_STEP = 10, NICE_WEIGHT = 9 }; /* in Linux, a thread that is 10 nicer weighs a ninth */
 enum { RTO_MAX_MS = 44, RTO_MIN_US = 45, DELACK_MAX_US = 46 };
 
 static Clock *lab;
@@ -56,10 +58,11 @@ static int64_t reading_cost_ns;    /* of the thread's CPU clock; not charged */
 static _Atomic int64_t reading_ns; /* the latest time that this process was told */
 
 static __thread __attribute__((tls_model("initial-exec"))) struct {
-    int64_t now_ns;        /* 0: not started */
-    int64_t cpu_real_ns;   /* CPU time that now_ns accounts for */
-    int64_t device_cpu_ns; /* the device's cpu_ns that now_ns accounts for */
+    int64_t now_ns;           /* 0: not started */
+    int64_t cpu_real_ns;      /* CPU time that now_ns accounts for */
+    int64_t device_cpu_ns[2]; /* the device's cpu_ns that now_ns accounts for */
     int64_t core;
+    bool is_nice;
 } me = {.core = -2};
 
 /* Condition variables have an older version on x86, which dlsym may return. */
@@ -129,27 +132,38 @@ static void sleep_until(int64_t deadline_ns)
     me.cpu_real_ns = cpu_real_ns();
 }
 
+static void ignore_other_threads(void)
+{
+    me.device_cpu_ns[0] = device->cpu_ns[0], me.device_cpu_ns[1] = device->cpu_ns[1];
+}
+
 /* Advances the thread by the CPU time that it has used, and returns that. */
 static int64_t charge(void)
 {
     if (me.now_ns == 0)
-        me.now_ns = lab_ns(), me.device_cpu_ns = device->cpu_ns;
+        me.now_ns = lab_ns(), ignore_other_threads();
     const int64_t cpu = cpu_real_ns();
     const int64_t used = (int64_t)((double)max(0, cpu - me.cpu_real_ns - reading_cost_ns) / device->speed);
     me.cpu_real_ns = cpu, me.now_ns += used;
-    device->cpu_ns += used;
-    me.device_cpu_ns += used;
+    device->cpu_ns[me.is_nice] += used;
+    me.device_cpu_ns[me.is_nice] += used;
     return used;
 }
 
 /* Charges the thread and sleeps until the clock has caught up with it. The device has one core, so
- * what its other threads use meanwhile delays this one too. */
+ * what its other threads use meanwhile delays this one too, as far as their weights allow. */
 static void pace(void)
 {
     const int saved = errno;
-    for (int64_t shared_max = (SHARERS_MAX - 1) * charge();;) {
-        const int64_t total = device->cpu_ns, shared = min(total - me.device_cpu_ns, shared_max);
-        me.device_cpu_ns = total, me.now_ns += shared, shared_max -= shared;
+    const int64_t used = charge();
+    int64_t shared_max[2];
+    shared_max[me.is_nice] = (SHARERS_MAX - 1) * used;
+    shared_max[!me.is_nice] = me.is_nice ? used * NICE_WEIGHT : used / NICE_WEIGHT;
+    for (;;) {
+        for (int i = 0; i < 2; i++) {
+            const int64_t total = device->cpu_ns[i], shared = min(total - me.device_cpu_ns[i], shared_max[i]);
+            me.device_cpu_ns[i] = total, me.now_ns += shared, shared_max[i] -= shared;
+        }
         const int64_t lag = lab_ns() - me.now_ns;
         if (lag > LAG_MAX_NS)
             me.now_ns += lag - LAG_MAX_NS, device->late_ns += lag - LAG_MAX_NS;
@@ -164,7 +178,7 @@ static void pace(void)
 static void resume_at(int64_t ns)
 {
     KEEP_ERRNO(charge());
-    me.now_ns = max(me.now_ns, ns), me.device_cpu_ns = device->cpu_ns;
+    me.now_ns = max(me.now_ns, ns), ignore_other_threads();
 }
 
 /* After a call that may have blocked. Without a recent event, the cause was outside the lab. */
@@ -208,6 +222,15 @@ int sched_getaffinity(pid_t pid, size_t size, cpu_set_t *cores)
     CPU_ZERO_S(size, cores);
     CPU_SET_S(0, size, cores);
     return 0;
+}
+
+/* Only a thread's own change of priority is emulated. */
+int setpriority(__priority_which_t which, id_t who, int nice)
+{
+    const int result = REAL(setpriority)(which, who, nice);
+    if (result == 0 && which == PRIO_PROCESS && who == (id_t)gettid())
+        me.is_nice = nice >= getpriority(PRIO_PROCESS, (id_t)getpid()) + NICE_STEP;
+    return result;
 }
 
 static int open_boot_id(void)

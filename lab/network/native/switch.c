@@ -301,7 +301,7 @@ static void hand_over(Switch *s, Packet *packet)
     if (s->ethernet_bytes) /* time is not dilated, and a port's number is not its device's */
         return;
     s->receive_ns = min(s->receive_ns, real_ns() - began);
-    device->cpu_ns += (int64_t)((double)s->receive_ns / device->speed);
+    device->cpu_ns[0] += (int64_t)((double)s->receive_ns / device->speed);
 }
 
 /* Delivers what is due, and takes the kernels' replies. */
