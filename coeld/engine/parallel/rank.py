@@ -5,6 +5,7 @@ layer (coeld.engine.parallel.mesh).
 """
 
 import contextlib
+import math
 import time
 import traceback
 import zlib
@@ -304,6 +305,8 @@ class Rank:
         is_pruned = any(each.pruning for each in segments) and not is_decode
         if not (pager or is_pruned) and len(PROGRESS.steps) <= 1:
             self._time(args, rows, is_decode, busy_ns)
+        if self._guest and is_decode:
+            self._local.peers.board.guest_token_s = self._local.peers.board.clock()
         self._unsealed = segments
         return out
 
@@ -390,6 +393,8 @@ class Rank:
             self._mesh.abort()
 
     def close(self) -> None:
+        if self._guest and self.tables:
+            self._local.peers.board.guest_token_s = -math.inf
         if self._mesh:
             self._mesh.close()
         if self._head:

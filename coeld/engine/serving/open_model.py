@@ -221,9 +221,12 @@ class OpenModel:
             self.scheduler.chunk_tokens_min = BATCH_TOKENS_MAX
 
     def is_answering(self) -> bool:
-        """Whether tokens flow: a request that waits for lots, or that was thrown back, wants them
-        loaded at full speed."""
-        flowing = self.board.clock() - self.scheduler.turned_s < FLOWING_S
+        """Whether tokens flow, for any coordinator. A request that waits for lots, or that was
+        thrown back, wants them loaded at full speed."""
+        now_s = self.board.clock()
+        if now_s - self.board.guest_token_s < FLOWING_S:
+            return True
+        flowing = now_s - self.scheduler.turned_s < FLOWING_S
         return flowing and any(r.stalls.since_s is None for r in list(self.scheduler.active))
 
     def follow(self, table: RouteTable) -> None:

@@ -1,5 +1,6 @@
 """Passes the route table from the control plane to the data path."""
 
+import math
 import threading
 import time
 
@@ -19,6 +20,8 @@ class RouteBoard:
         self.table: RouteTable | None = None
         self.progressed_s = 0.0
         """The swarm last got further with loading the model at this time."""
+        self.guest_token_s = -math.inf
+        """This device last decoded for another's request at this time, unless that has stalled."""
 
     def pin(self, table: RouteTable) -> None:
         with self._changed:

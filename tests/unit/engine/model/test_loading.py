@@ -11,8 +11,8 @@ from coeld.engine.model.weights import NICENESS, side_by_side
 from coeld.engine.serving.bench.measure import logits_of
 from coeld.engine.serving.open_model import FLOWING_S, OpenModel
 from coeld.ids import Lot
-from lab.engines.span_devices import PROMPT, A, Device
-from lab.waiting import WAIT_S
+from lab.engines.span_devices import PROMPT, ROUTES, A, B, C, Device, routed
+from lab.waiting import WAIT_S, until
 
 
 class Gate:
@@ -113,6 +113,17 @@ def test_loading_gives_way_while_tokens_flow(asked, model) -> None:
     asked.finish()
     assert niceness() == {own}
     assert os.getpriority(os.PRIO_PROCESS, threading.get_native_id()) == own
+
+
+@pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)
+def test_every_device_of_a_route_gives_way_until_the_answer_stalls(device, route) -> None:
+    asked, *others = routed([device(node) for node in (A, B, C)], route)
+    request = asked.until(asked.submit(), 1)
+    assert not any(each.model.is_answering() for each in others)
+    asked.until(request, 6)
+    assert all(each.model.is_answering() for each in others)
+    asked.scheduler._close(abort=True)
+    until(lambda: not any(each.model.is_answering() for each in others), "the stages have closed")
 
 
 def test_a_request_that_waits_is_no_reason_to_give_way(asked, model) -> None:
