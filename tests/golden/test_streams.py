@@ -101,7 +101,7 @@ def test_two_micro_batches_give_the_same_bits(device, monkeypatch, first, prunin
         pass_inputs, "halves", lambda segment: splits.append(segment) or halves(segment)
     )
     leader = gathered([device(node) for node in (A, B, C)])[0]
-    monkeypatch.setattr(leader.scheduler, "_chunk_tokens", lambda _stages: 512)
+    monkeypatch.setattr(leader.scheduler, "_chunk_tokens", lambda _pipeline: 512)
     for asked, rows in zip((leader, device(D)), found, strict=True):
         fields = {"take": rows.append, "logits": False, "first": first, "pruning": pruning}
         finish(asked.model, Scoring("r", TOKENS[:300], 0, TokenCollector(), **fields))

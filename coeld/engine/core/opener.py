@@ -15,6 +15,7 @@ from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.model.limits import Clock, EngineLimits
 from coeld.engine.parallel.pipeline import Pipeline
 from coeld.engine.parallel.router import Router
+from coeld.sizing.facts import BATCH_TOKENS_MAX
 from coeld.wire.layout import ranks
 
 POLL_S: Final = (0.002, 0.5)
@@ -55,6 +56,9 @@ class Opener:
                 found[request] = cached
         numbers = new | fetched
         for request, cached in found.items():
+            if pipeline.offloads and len(request.tokens) - min(cached) <= BATCH_TOKENS_MAX:
+                # Skipping stages would take a second chunk, which reads the experts again.
+                cached[:] = [min(cached)] * len(cached)
             request.open(numbers[request], cached, pipeline.route.stages)
             request.devices.update(*map(ranks, pipeline.route.stages))
         return [*found]

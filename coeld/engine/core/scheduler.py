@@ -195,7 +195,7 @@ class Scheduler:
         self._open(pipeline)
         self._poll_images()
         stages = len(pipeline.stages)
-        chunk_tokens = self._chunk_tokens(stages)
+        chunk_tokens = self._chunk_tokens(pipeline)
         self.times.full_chunk_tokens = min(chunk_tokens, CHUNK_TOKENS)
         self._sharing.expects_request = self._opener.ends_soon
         while len(self._flights) < stages:
@@ -216,10 +216,10 @@ class Scheduler:
         elif self.active:
             self._board.wait(version, IMAGE_POLL_S)
 
-    def _chunk_tokens(self, stages: int) -> int:
-        if self._local.experts.held.offloaded or self._route().offloading:
+    def _chunk_tokens(self, pipeline: Pipeline) -> int:
+        if pipeline.offloads or self._route().offloading:
             return BATCH_TOKENS_MAX  # every chunk reads the experts anew
-        if stages > 1:
+        if len(pipeline.stages) > 1:
             table = self._board.table
             return pipeline_chunk(self.active, table.chunk_sizes if table else ())
         token_s = self.times.prefill_token_s

@@ -331,6 +331,12 @@ class Stage(Protocol):
         """Return whether no rank uses the back end "onnxruntime", whose results differ."""
         ...
 
+    @property
+    def offloads(self) -> bool:
+        """Return whether a rank reads experts from disk on demand, which each chunk or micro-batch
+        does anew. Other devices report that at each `open`."""
+        ...
+
     def open(self, opening: Opening) -> list[int]:
         """Return how many tokens of each sequence are cached. A segment may begin at any of those;
         with recurrent or sliding-window layers only after the last."""

@@ -76,6 +76,7 @@ class GroupStage:
         self._local, self._layers = local, stage[0].layers
         self._nodes = sorted(ranks(stage), key=lambda node: node != local.me)
         self._others: list[Peer] = []
+        self._others_offload = False
         self._busy_us = [0] * len(self._nodes)
         """Each rank had computed for this long after the last pass."""
         self._request_bytes = 0
@@ -85,12 +86,14 @@ class GroupStage:
             self._others = [*map(opened.enter_context, local.peers.connect(self._nodes[1:]))]
             self._ask(frames.Enquiry(stage, requantized))
             offers = [own, *self._replies()]
-            self._splits = not any(each.offloads for each in offers)
-            """Each micro-batch would read its experts from disk anew."""
             self.native = all(each.native for each in offers)
             self._mesh = self._form(stage, offers, opened)
             self._rank = Rank(local, self._layers, self._mesh, guest)
             self._opened = opened.pop_all()
+
+    @property
+    def offloads(self) -> bool:
+        return self._rank.offloads or self._others_offload
 
     def open(self, opening: Opening) -> list[int]:
         found = agreed(self._open, opening) if self._local.kv.has_state else self._open(opening)
@@ -99,8 +102,9 @@ class GroupStage:
     def _open(self, opening: Opening) -> list[list[int]]:
         with self._blaming():
             self._ask(frames.Open(opening))
-            found = [self._rank.open(opening)]
-            for peer, reply in zip(self._others, self._replies(), strict=True):
+            found, replies = [self._rank.open(opening)], self._replies()
+            self._others_offload = any(each.offloads for each in replies)
+            for peer, reply in zip(self._others, replies, strict=True):
                 if len(reply.cached) != len(opening.sequences):
                     raise FrameError("a reply for other sequences", peer.node)
                 found.append([*reply.cached])
@@ -123,7 +127,7 @@ class GroupStage:
         decodes = rows == sum(segment.outputs for segment in batch.segments)
         if decodes and (trial := self._local.waits.schedule.next_trial(rows)) is not None:
             batch = batch._replace(trial=trial)
-        split = self._splits and can_split(batch)
+        split = can_split(batch) and not self.offloads
         packed, works = None if hidden is None else frames.pack_rows(hidden), self._works()
         request = frames.Forward(batch, packed, split, () if works == self._mesh.works else works)
         if request.works:

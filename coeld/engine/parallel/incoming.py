@@ -193,7 +193,7 @@ class IncomingCalls:
         cached = stage.open(opening)
         self._lengths.update(zip(new, cached, strict=True))
         self._report_activity()
-        return PeerReply(cached=tuple(cached))
+        return PeerReply(cached=tuple(cached), offloads=stage.offloads)
 
     @PROGRESS.step()
     def _forward(self, stage: Stage, request: frames.Forward) -> PeerReply | None:

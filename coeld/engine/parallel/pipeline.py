@@ -95,6 +95,10 @@ class Pipeline:
     def native(self) -> bool:
         return all(stage.native for stage in self.stages)
 
+    @property
+    def offloads(self) -> bool:
+        return any(stage.offloads for stage in self.stages)
+
     def fetch(self, order: FetchOrder) -> set[int]:
         """Call Stage.fetch on all stages. Raises PeerError."""
         return set().union(*_results(self._on_all(lambda at: self.stages[at].fetch(order))))

@@ -145,6 +145,10 @@ class Rank:
     def native(self) -> bool:
         return self._local.experts.native
 
+    @property
+    def offloads(self) -> bool:
+        return bool(self._local.experts.held.on_disk & self._lots)
+
     def open(self, opening: Opening) -> list[int]:
         kv, share = self._local.kv, self._share(opening)
         kv.advance(opening.epoch)

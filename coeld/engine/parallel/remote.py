@@ -37,6 +37,7 @@ class RemoteStage:
     def __init__(self, local: Local, stage: StageBlocks, requantized: tuple[int, ...]) -> None:
         self._runner, self._peers, self._layers = local.runner, local.peers, stage[0].layers
         self._draft_head, self._replied_s = local.draft_head, 0.0
+        self.offloads = False
         self._draft_bytes = 0
         """Drafts have moved this much since the last batch, and count for the next."""
         with contextlib.ExitStack() as opened:
@@ -46,10 +47,11 @@ class RemoteStage:
             self._opened = opened.pop_all()
 
     def open(self, opening: Opening) -> list[int]:
-        cached = self._call(frames.Open(opening)).cached
-        if len(cached) != len(opening.sequences):
+        reply = self._call(frames.Open(opening))
+        if len(reply.cached) != len(opening.sequences):
             raise FrameError("a reply for other sequences")
-        return [*cached]
+        self.offloads = reply.offloads
+        return [*reply.cached]
 
     def fetch(self, order: FetchOrder) -> set[int]:
         return {*self._call(frames.FetchPages(order)).fetching}

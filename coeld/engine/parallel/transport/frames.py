@@ -293,7 +293,7 @@ class PeerReply(PeerMessage):
     aes: bool = False
     """Its processor has instructions for AES."""
     offloads: bool = False
-    """It reads some experts of its own blocks from disk on demand."""
+    """See Stage.offloads."""
     cached: tuple[Natural, ...] = ()
     output: Activations | None = None
     computed_us: Natural = 0

@@ -1,9 +1,12 @@
 """Standby blocks take over with no new route table: real engines, with real sockets."""
 
+from random import Random
+
 import pytest
 from msgspec.structs import replace
 
 from coeld.errors import NotCovered, PeerSlow
+from coeld.sizing.facts import CHUNK_TOKENS
 from coeld.sizing.lot_sets import LotForm
 from coeld.wire.layout import Block
 from lab.engines.layouts import Span, lots_of
@@ -23,6 +26,7 @@ from lab.engines.span_devices import (
     drain,
     following,
     gathered,
+    random_tokens,
     routed,
     table,
 )
@@ -101,6 +105,27 @@ def test_the_block_of_a_rank_is_divided_among_cold_standbys(device) -> None:
         len(request.tokens) - 1 + 3,  # those after the full page are computed again
     )
     assert all(each.model.offloader.meter.total.misses for each in devices[::2])
+
+
+@pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)
+def test_a_cold_standby_reads_its_experts_once_for_a_replay(device, route, monkeypatch) -> None:
+    monkeypatch.setattr("coeld.engine.model.offload.offloader.Offloader._pool_room", lambda _: 0)
+    monkeypatch.setattr("coeld.engine.parallel.kv_copies.copier.Copier._copy", lambda *_: True)
+    devices = asked, lost, cold = [device(node) for node in (A, B, C)]
+    routes = table(devices, route)
+    standby = [(b._replace(device=C),) if b.device == B else () for b in routes.layout.primary]
+    following(devices, replace(routes, layout=replace(routes.layout, standby=tuple(standby))))
+    lots = [lot for blocks in standby for block in blocks for lot in lots_of(block, EXPERTS)]
+    for each in asked, cold:
+        each.model.drop(lots)
+    cold.model.load(lots, LotForm.COLD)
+    prompt = random_tokens(Random(0), 3 * CHUNK_TOKENS)
+    request = asked.until(asked.submit(3, prompt), 2)
+    lost.server.close()
+    asked.finish()
+    assert request.listener.tokens == device(D).answer(3, prompt)
+    parts = len(lots) * cold.model.manifest.shape.stripes
+    assert 0 < cold.model.offloader.meter.total.misses <= parts
 
 
 @pytest.mark.parametrize("standby", [0, 2], ids=["here", "elsewhere"])

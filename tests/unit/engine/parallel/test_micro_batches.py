@@ -107,7 +107,7 @@ def test_a_group_splits_unless_a_rank_reads_its_own_experts_from_disk(device, sp
 def test_a_group_that_is_not_the_last_stage_hands_on_all_rows(device, splits, monkeypatch) -> None:
     route = [Span((A, B), 0, 1), Span(C, 1, LAYERS)]
     asked, *_ = routed([device(node) for node in (A, B, C)], route)
-    monkeypatch.setattr(asked.scheduler, "_chunk_tokens", lambda _stages: 512)
+    monkeypatch.setattr(asked.scheduler, "_chunk_tokens", lambda _pipeline: 512)
     assert asked.answer(prompt=PROMPT) == device(D).answer(prompt=PROMPT)
     assert splits
 

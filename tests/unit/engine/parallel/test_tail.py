@@ -48,7 +48,7 @@ def test_a_prompt_skips_the_tail_and_gives_the_same_bits(device, monkeypatch, kv
 
     every = logits_of(asked.model, PROMPT, range(len(PROMPT)))
     monkeypatch.setattr(asked.model.runner, "forward", counting)
-    asked.scheduler._chunk_tokens = lambda _stages: 128
+    asked.scheduler._chunk_tokens = lambda _pipeline: 128
     assert np.array_equal(turn(asked, PROMPT, 1).sampler.logits, every[-1:])
     assert rows == {range(TAIL_START): len(PROMPT), range(TAIL_START, LAYERS): 1}
 
@@ -60,7 +60,7 @@ def test_the_tail_reads_an_8_bit_cache_with_the_factors_of_its_sources(device) -
 
 def test_an_answer_shares_its_batches_with_chunks_that_have_no_outputs(device, exact) -> None:
     asked = gathered([device(A), device(B)])[0]
-    asked.scheduler._chunk_tokens = lambda _stages: 64
+    asked.scheduler._chunk_tokens = lambda _pipeline: 64
     requests = asked.until(begin(asked, PROMPT[:9], 8), 1), begin(asked, PROMPT[9:], 2)
     asked.finish()
     assert all(map(exact, requests))

@@ -27,7 +27,7 @@ def limit_to_windows(swarm, tokens: int) -> None:
     """Leave each device memory for so many tokens of its full-attention layers and for one window;
     none for copies."""
     swarm[0].until(swarm[0].submit(2, LONG[:3]), 1)
-    swarm[0].scheduler._chunk_tokens = lambda _stages: 128
+    swarm[0].scheduler._chunk_tokens = lambda _pipeline: 128
     window = swarm[0].model.kv.formats[16].window
     held = (window + BATCH_TOKENS_MAX + 128) // PAGE_TOKENS + 2
     for kv in (each.model.kv for each in swarm):

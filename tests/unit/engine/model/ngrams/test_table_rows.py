@@ -83,7 +83,7 @@ def test_batches_have_the_rows_of_the_checkpoint_and_prompts_are_read_ahead(swar
         return look_up(lookup, ids)
 
     monkeypatch.setattr(device.scheduler.ngrams, "rows", checking)
-    monkeypatch.setattr(device.scheduler, "_chunk_tokens", lambda _stages: 50)
+    monkeypatch.setattr(device.scheduler, "_chunk_tokens", lambda _pipeline: 50)
     monkeypatch.setattr(RowLookup, "rows", recording)
     monkeypatch.setattr(prefetch, "AHEAD_TOKENS", 100)
     device.ask(1, PROMPT, cache_prompt=True)
