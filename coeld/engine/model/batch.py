@@ -334,7 +334,7 @@ class Stage(Protocol):
     @property
     def offloads(self) -> bool:
         """Return whether a rank reads experts from disk on demand, which each chunk or micro-batch
-        does anew. Other devices report that at each `open`."""
+        does anew. Ranks report that when their group forms, and remote stages at each `open`."""
         ...
 
     def open(self, opening: Opening) -> list[int]:

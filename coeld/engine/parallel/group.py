@@ -76,7 +76,6 @@ class GroupStage:
         self._local, self._layers = local, stage[0].layers
         self._nodes = sorted(ranks(stage), key=lambda node: node != local.me)
         self._others: list[Peer] = []
-        self._others_offload = False
         self._busy_us = [0] * len(self._nodes)
         """Each rank had computed for this long after the last pass."""
         self._request_bytes = 0
@@ -86,6 +85,7 @@ class GroupStage:
             self._others = [*map(opened.enter_context, local.peers.connect(self._nodes[1:]))]
             self._ask(frames.Enquiry(stage, requantized))
             offers = [own, *self._replies()]
+            self._others_offload = any(each.offloads for each in offers[1:])
             self.native = all(each.native for each in offers)
             self._mesh = self._form(stage, offers, opened)
             self._rank = Rank(local, self._layers, self._mesh, guest)
@@ -102,9 +102,8 @@ class GroupStage:
     def _open(self, opening: Opening) -> list[list[int]]:
         with self._blaming():
             self._ask(frames.Open(opening))
-            found, replies = [self._rank.open(opening)], self._replies()
-            self._others_offload = any(each.offloads for each in replies)
-            for peer, reply in zip(self._others, replies, strict=True):
+            found = [self._rank.open(opening)]
+            for peer, reply in zip(self._others, self._replies(), strict=True):
                 if len(reply.cached) != len(opening.sequences):
                     raise FrameError("a reply for other sequences", peer.node)
                 found.append([*reply.cached])
