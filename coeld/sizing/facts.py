@@ -470,10 +470,6 @@ class NodeConfig:
     forget_ms: int = 600_000
     """10 × silence_ms or more. How long the dead and the left are remembered, so that old news of
     them cannot revive them. Longer costs memory only."""
-    drain_ms: int = 60_000
-    """1000 or more. How long requests may go on with the version of a model that is being
-    replaced; then they fail. Longer ends more answers, and lets new requests wait longer where
-    memory is for one version only."""
     spans: bool = True
     """Layouts may have several pipeline stages, unless one device with the model turns this off."""
 

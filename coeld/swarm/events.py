@@ -321,7 +321,7 @@ class Admit(_SlotEffect, frozen=True):
 
 
 class EndRequests(_SlotEffect, frozen=True):
-    """Fail this device's running requests, which took too long, with the reason `why`."""
+    """Fail this device's running requests with the reason `why`."""
 
     why: str
 

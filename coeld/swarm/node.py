@@ -93,14 +93,13 @@ class Node:
 
     def __init__(self, node_id: NodeId, incarnation: int, config: NodeConfig, rng: Random) -> None:
         self.node_id = node_id
-        self.config = config
         self.perception = Perception(node_id, incarnation, config, rng)
         self.health: HealthTable | None = None
         """See RelapsesRead."""
         self.squeeze = Squeeze()
         self._pace = PaceFilter()
         self.residency = Residency(Fallbacks(SpeedPredictor), config.idle_s or NEVER)
-        self.slots = [Slot(self.perception, 0, config)]
+        self.slots = [Slot(self.perception, 0)]
         self._speeds = DeliveredSpeeds(self.perception, self.slots)
         self._links = DeliveredLinks(self.perception, self.slots)
         self._workloads = SavedWorkloads(self.slots)
@@ -348,7 +347,7 @@ class Node:
     def _assign(self, index: int, name: str) -> None:
         if index < len(self.slots):
             self._out += self.slots[index].effects()
-        slot = Slot(self.perception, index, self.config, name)
+        slot = Slot(self.perception, index, name)
         meters = self._workload_meters
         self._workload_meters = {n: meters[n] for n in meters if n in self.residency.models}
         if name:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from coeld.diagnosis.problems import problems
-from coeld.sizing.facts import ModelDemand, NodeConfig
+from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import from_bytes, to_bytes
 from coeld.swarm.deployment.auction import Auction, BidderState
 from coeld.swarm.deployment.bursts import BurstMeter, Volunteer
@@ -97,9 +97,7 @@ class Placement:
 class Slot:
     """Decides for the model `name`, or with None for whichever model the engine opens."""
 
-    def __init__(
-        self, perception: Perception, index: int, config: NodeConfig, name: str | None = None
-    ) -> None:
+    def __init__(self, perception: Perception, index: int, name: str | None = None) -> None:
         self.perception = perception
         self.index = index
         self.name = name
@@ -116,7 +114,7 @@ class Slot:
         self._burst_meter = BurstMeter()
         self._is_stored = False
         """All weights of the model are on this device's disk."""
-        self.rollout = Rollout(config.drain_ms / 1000)
+        self.rollout = Rollout()
         self.placement: Placement | None = None
         self._decided_for: object = None
         self._demand_seen = 0
@@ -247,7 +245,7 @@ class Slot:
 
     def _update_due(self) -> None:
         open_due = min(self._placement_due, self.workload_meter.due) if self.placement else NEVER
-        self.due = min(self.rate_meter.due, self.rollout.due, open_due)
+        self.due = min(self.rate_meter.due, open_due)
 
     def _place(self, state: Placement, swarm: Swarm, now: float) -> None:
         """Take one step of placement: bid, choose the layout, load and route, then advertise."""
@@ -338,7 +336,7 @@ class Slot:
         """Switch to a newer version of the model together with the other devices."""
         idle = not (self.placement and self.placement.holdings.busy)
         was_serving = self.rollout.serving
-        effects = self.rollout.step(self.offers(), idle, now) if self.rollout.versions.next else []
+        effects = self.rollout.step(self.offers(), idle) if self.rollout.versions.next else []
         if any(isinstance(effect, OpenVersion) for effect in effects):
             self.close()
         if self.rollout.serving != was_serving:

@@ -21,7 +21,7 @@ from tests.harness.engine import Engine
 
 pytestmark = pytest.mark.swarm
 LAYERS, THIRD_MB = 6, 9
-PROMPT, CONTEXT, TOKENS, FEW = "the", 2048, 600, 100
+PROMPT, CONTEXT, TOKENS, FEW = "the", 2048, 1800, 100
 WAIT_S = 600.0
 SIZE = {"layers": LAYERS, "hidden": 256, "width": 4096, "context": CONTEXT}
 
@@ -109,9 +109,8 @@ def test_an_answer_ends_on_its_version_and_the_next_begins_on_the_new_one(
             device.wait(serving)
         asker = devices[1]
         pieces: list[str] = []
-        delays = [device.folder / fault for device in devices for fault in ("board", "slow")]
-        for delay in delays:  # the answer has to outlast the transfer, but not the drain's limit
-            delay.touch()
+        for device in devices:  # the answer has to outlast the transfer
+            (device.folder / "board").touch()
         began = time.monotonic()
         answer = threads.submit(lambda: [*map(pieces.append, stream(asker, TOKENS))])
         asker.wait(lambda _: bool(pieces))
@@ -120,8 +119,8 @@ def test_an_answer_ends_on_its_version_and_the_next_begins_on_the_new_one(
         assert not answer.done(), f"the answer took only {time.monotonic() - began:.1f} s"
         devices[2].wait(lambda status: versions(status)["requests"] != "serving")
         waits = threads.submit(lambda: "".join(stream(devices[2], FEW)))
-        for delay in delays:
-            delay.unlink()
+        for device in devices:
+            (device.folder / "board").unlink()
         answer.result()
         assert "".join(pieces) == old
         for device in devices:

@@ -32,10 +32,10 @@ STEP_S = 0.05
 GAP_S_MAX = 3.0
 
 
-def swarm(seed: int, rooms: list[int], **config: int) -> World:
+def swarm(seed: int, rooms: list[int]) -> World:
     """A swarm at rest on the old version, each device with room for so many lots."""
     specs = [Spec(OLD.trunk_bytes + room * OLD.lot_bytes) for room in rooms]
-    world = World(seed, specs, OLD, NodeConfig(**config))
+    world = World(seed, specs, OLD)
     world.watchers.append(checkers.safety)
     world.watchers.append(nobody_is_left_alone)
     world.start_all()
@@ -224,16 +224,25 @@ def test_a_version_that_does_not_fit_those_who_have_it_replaces_nothing() -> Non
     assert over(world, OLD)
 
 
-def test_an_answer_that_takes_too_long_ends_and_lets_the_others_go_over() -> None:
-    world = swarm(1, [40, 40, 40], drain_ms=5000)
-    world.watchers.remove(nobody_is_left_alone)  # time is up for all within a millisecond
-    endless = world.ask(world.device(0), 1000)
+def test_an_answer_of_several_minutes_ends_before_the_switch() -> None:
+    world = swarm(1, [40, 40, 40])
+    long = world.ask(world.device(0), 300)
     everywhere(world)
-    world.run(4)
-    assert not endless.outcome
+    world.run(299)
+    assert not long.outcome
     assert all(device.demand is OLD for device in world.up())
     world.run(14)
-    assert endless.outcome == "failed"
+    assert long.outcome == "done"
+    ended(world)
+
+
+def test_the_switch_goes_on_when_the_device_with_the_last_answer_dies() -> None:
+    world = swarm(1, [60, 60, 60])
+    world.ask(world.device(0), 1000)
+    everywhere(world)
+    world.run(100)
+    world.crash(world.device(0))
+    world.run(14)
     ended(world)
 
 

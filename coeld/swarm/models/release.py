@@ -2,23 +2,24 @@
 
 No device holds both versions in memory. Draining begins when no device with an older version still
 fetches the new one, and those that have it on disk have room for all of it. New requests then wait
-(coeld.swarm.models.residency), and running ones get a limited time to end. When no device has any
-left, all switch. So an answer ends on the version that it began on, and the gap lasts as long as
-reading the weights. The swarm does not wait for a device that cannot get the new version, nor for
-any device once the old version has lost lots to a device that has switched.
+(coeld.swarm.models.residency), and running ones continue. When no device has any left, all switch.
+So an answer ends on the version that it began on, and the gap lasts as long as reading the weights.
+The swarm does not wait for a device that cannot get the new version, nor for any device once the
+old version has lost lots to a device that has switched.
+
+Draining has no time limit, because a board needs minutes for a long answer. A request that makes no
+progress is ended as at any other time: by the engine's patience, its watchdog, or the API's limit
+for a client that does not read.
 """
 
 from collections.abc import Collection
-from typing import Final
 
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import from_bytes
-from coeld.swarm.events import Admit, Effect, EndRequests, OpenVersion, Report
+from coeld.swarm.events import Admit, Effect, OpenVersion, Report
 from coeld.wire.offer import Offer
 from coeld.wire.records import Release
 from coeld.wire.rollout import NO_VERSIONS, RolloutPhase, RolloutProgress, Versions
-
-NEVER: Final = float("inf")
 
 
 def release_of(demand: ModelDemand) -> Release:
@@ -61,11 +62,8 @@ def _progress(record: Offer, new: ModelDemand) -> RolloutProgress:
 class Rollout:
     """Runs this device's part of a rollout; `versions` is what it advertises."""
 
-    def __init__(self, drain_s: float) -> None:
+    def __init__(self) -> None:
         self.versions = NO_VERSIONS
-        self.due = NEVER
-        """At this time, `step` has something to do even without an event."""
-        self._drain_s = drain_s
         self._open: ModelDemand | None = None
         self._next: ModelDemand | None = None
         """The device will switch to this version."""
@@ -82,7 +80,6 @@ class Rollout:
         was_serving, before = self.serving, self.versions
         self._open = demand
         self._switching = False
-        self.due = NEVER
         self.versions = Versions(demand.name, demand.version) if demand else NO_VERSIONS
         if self._next is not None and self._newer(self._next):
             self.versions = self.versions._replace(next=before.next, progress=before.progress)
@@ -105,7 +102,7 @@ class Rollout:
         if self.versions.phase is RolloutPhase.DRAINING:
             self.versions = self.versions._replace(phase=RolloutPhase.DRAINED)
 
-    def step(self, records: Collection[Offer], idle: bool, now: float) -> list[Effect]:
+    def step(self, records: Collection[Offer], idle: bool) -> list[Effect]:
         """Return what to do now. `idle` means that no lots are being loaded or dropped here."""
         old, new = self._open, self._next
         if old is None or new is None or self._switching:
@@ -113,24 +110,18 @@ class Rollout:
         ready = self.versions.progress is RolloutProgress.READY
         if not (ready and all_may_switch(old, new, records)):
             return self._serve()
-        why = f"Version {new.version} of {new.name} is being rolled out: this device"
         if self.serving:
             self.versions = self.versions._replace(phase=RolloutPhase.DRAINING)
-            self.due = now + self._drain_s
-            return [Admit(f"{why} begins no requests until it has it. Ask again in a few seconds.")]
-        if now >= self.due:
-            self.due = NEVER
-            return [EndRequests(f"{why} waited {self._drain_s:g} s for this answer. Ask again.")]
+            why = f"Version {new.version} of {new.name} is being rolled out."
+            return [Admit(f"{why} Ask again when the running answers have ended.")]
         if not idle or any(_is_draining(record, old, new) for record in records):
             return []
         self._switching = True
-        self.due = NEVER
         text = f"switching {new.name} to version {new.version}"
         return [Report(text), OpenVersion(new.name, new.model)]
 
     def _serve(self) -> list[Effect]:
         """Go on with the old version, for now."""
-        self.due = NEVER
         if self.serving:
             return []
         self.versions = self.versions._replace(phase=RolloutPhase.SERVING)

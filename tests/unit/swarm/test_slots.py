@@ -54,6 +54,6 @@ def test_slots_are_bounded() -> None:
 
 def test_a_model_that_is_still_opening_is_advertised_by_name() -> None:
     config = NodeConfig()
-    slot = Slot(Perception(RECORD.origin, 1, config, Random(0)), 0, config, "b")
+    slot = Slot(Perception(RECORD.origin, 1, config, Random(0)), 0, "b")
     slot.decide(0.0)
     assert (slot.record.opening, slot.record.versions.name) == (True, "b")

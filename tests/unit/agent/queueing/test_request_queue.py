@@ -32,11 +32,11 @@ from tests.harness.engine_options import FAKE, HELLO, OPTIONS
 class Device:
     """Connects node, queue and engine as the agent does, without a network."""
 
-    def __init__(self, store: Store, drain_ms: int) -> None:
+    def __init__(self, store: Store) -> None:
         self.new = store.manifest("tiny").demand()
         self.inbox: asyncio.Queue[events.Event] = asyncio.Queue()
         emit = self.inbox.put_nowait
-        config = NodeConfig(name="me", host="me.local", mqtt_port=1883, drain_ms=drain_ms)
+        config = NodeConfig(name="me", host="me.local", mqtt_port=1883)
         self.node = Node(OPTIONS.node, 1, config, Random(1))
         self.watch = NodeWatch(self.node.view)
         self.engine = EngineClient(replace(OPTIONS, store_dir=str(store.root)), emit, FAKE)
@@ -92,8 +92,8 @@ class Device:
 
 
 @asynccontextmanager
-async def running(store: Store, drain_ms: int = 600_000) -> AsyncIterator[Device]:
-    device = Device(store, drain_ms)
+async def running(store: Store) -> AsyncIterator[Device]:
+    device = Device(store)
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         tasks = [group.create_task(work) for work in (device.engine.run(), device.drive())]
         await device.models.refresh()
@@ -146,13 +146,17 @@ def test_a_switch_that_takes_too_long_fails_a_request_before_its_stream_begins(
     asyncio.run(main())
 
 
-def test_an_admitted_request_that_never_ends_delays_a_switch_only_until_the_limit(
+def test_a_request_that_is_cancelled_between_its_answers_lets_the_switch_go_on(
     two_versions,
 ) -> None:
     async def main() -> None:
-        async with running(two_versions, drain_ms=100) as device, device.queue.using("tiny"):
-            await device.begin_switch()
-            assert await device.versions(HELLO) == [2]
+        async with running(two_versions) as device:
+            async with aclosing(device.queue.generate("tiny", (HELLO, HELLO))) as stalled:
+                while not isinstance(await anext(stalled), Done):
+                    pass
+                await device.begin_switch()
+                later = await device.waiting_request()
+            assert await later == [2]
 
     asyncio.run(main())
 
