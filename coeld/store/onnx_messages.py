@@ -78,6 +78,13 @@ def tensor(name: str, dtype: np.dtype[Any], shape: Sequence[int]) -> bytes:
     return members(1, shape) + member(2, kind) + member(8, name)
 
 
+def external_initializer(name: str, dtype: np.dtype[Any], shape: Sequence[int]) -> bytes:
+    """Encodes a ModelProto that only declares an initializer whose data lies outside the model.
+    Appending it to a model adds that initializer."""
+    location = member(1, "location") + member(2, name)
+    return member(7, member(5, tensor(name, dtype, shape) + member(13, location) + member(14, 1)))
+
+
 def model(
     name: str,
     nodes: Sequence[OnnxNode],

@@ -3,9 +3,9 @@
 from random import Random
 
 import numpy as np
-from onnx import helper, numpy_helper
+from onnx import TensorProto, helper, load_from_string, numpy_helper
 
-from coeld.store.onnx_messages import DTYPES, OnnxNode, Value, model
+from coeld.store.onnx_messages import DTYPES, OnnxNode, Value, external_initializer, model
 
 OPSETS = {"": 21, "com.microsoft": 1}
 
@@ -61,3 +61,17 @@ def test_models_are_those_of_the_onnx_package() -> None:
         )
         ours = model("graph", nodes, values, values[:1], OPSETS, constants)
         assert ours == theirs.SerializeToString(deterministic=True), seed
+
+
+def test_an_external_initializer_joins_those_of_the_model_before_it() -> None:
+    head = model("m", [], [], [], OPSETS, {"zero": np.array(128, np.uint8)})
+    tail = external_initializer("w", np.dtype(np.int8), (3, 200))
+    zero, found = load_from_string(head + tail).graph.initializer
+    assert zero.name == "zero"
+    assert found == TensorProto(
+        name="w",
+        data_type=TensorProto.INT8,
+        dims=(3, 200),
+        data_location=TensorProto.EXTERNAL,
+        external_data=[{"key": "location", "value": "w"}],
+    )

@@ -9,13 +9,15 @@ import weakref
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
 from coeld.engine.model.native import function
 from coeld.errors import OnnxRuntimeError
+from coeld.store.onnx_messages import DTYPES
 
 _starting: Final = threading.Lock()
 
@@ -27,6 +29,16 @@ class _Session(ctypes.Structure):
         ("output", ctypes.c_char_p),
         ("gated", ctypes.c_int64),
         ("matrices", ctypes.c_void_p),
+    )
+
+
+class _Initializer(ctypes.Structure):
+    _fields_ = (
+        ("name", ctypes.c_char_p),
+        ("data", ctypes.c_void_p),
+        ("type", ctypes.c_int64),
+        ("rows", ctypes.c_int64),
+        ("columns", ctypes.c_int64),
     )
 
 
@@ -44,16 +56,28 @@ class CpuSession:
     """Holds an open model, with its own copy of the weights. It is thread-safe."""
 
     def __init__(
-        self, model: bytes | memoryview, x: str = "x", y: str = "y", *, gated: bool = False
+        self,
+        model: bytes | memoryview,
+        x: str = "x",
+        y: str = "y",
+        *,
+        gated: bool = False,
+        external: tuple[str, NDArray[Any]] | None = None,
     ) -> None:
         """`x` and `y` name the input and the output. A `gated` model, such as a stored expert, is
-        run with gates of 1. Raises OnnxRuntimeError."""
+        run with gates of 1. `external` names an initializer with external data, and gives that as a
+        contiguous matrix. Raises OnnxRuntimeError."""
         with _starting:
             _start()
         self._struct = _Session(None, x.encode(), y.encode(), gated)
         self.address = ctypes.addressof(self._struct)
-        data = np.frombuffer(model, np.uint8).ctypes.data
-        _check(function("coeld_session_open", "i", "ppi")(self.address, data, len(model)))
+        data, initializer = np.frombuffer(model, np.uint8).ctypes.data, None
+        if external is not None:
+            name, matrix = external
+            fields = name.encode(), matrix.ctypes.data, DTYPES[matrix.dtype], *matrix.shape
+            initializer = ctypes.byref(_Initializer(*fields))
+        open_session = function("coeld_session_open", "i", "ppip")
+        _check(open_session(self.address, data, len(model), initializer))
         close = function("coeld_session_close", "", "p")
         weakref.finalize(self, close, self._struct.handle).atexit = False
 

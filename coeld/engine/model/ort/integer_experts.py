@@ -10,9 +10,10 @@ with a dozen nodes for that, one token took longer than in the stored graph.
 
 from collections.abc import Sequence
 from functools import cache
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from coeld.compression.rows import Rows
 from coeld.engine.model.native import function
@@ -23,7 +24,7 @@ from coeld.engine.model.ort.units import BIAS, BITS, FORMAT, Matrix
 from coeld.errors import OnnxRuntimeError
 from coeld.host.heap import ThreadBuffer
 from coeld.store import onnx_messages
-from coeld.store.onnx_blobs import OPSETS, append_weights
+from coeld.store.onnx_blobs import OPSETS
 from coeld.store.onnx_messages import INT32, UINT8, OnnxNode, Value
 
 COARSER_MAX: Final = 2.0
@@ -35,7 +36,7 @@ PROBE_SIZE: Final = 64
 PROBE_ROWS: Final = (1, 2, PROBE_SIZE)
 """ONNX Runtime chooses its kernels by the number of rows."""
 
-_models: Final = ThreadBuffer()
+_levels: Final = ThreadBuffer()
 
 
 def integer_expert(row: Sequence[int], width: int, hidden: int) -> IntegerExpert | None:
@@ -63,10 +64,9 @@ def _is_exact(level_type: type) -> bool:
     """Multiply the largest levels of both signs."""
     signs = np.random.default_rng(0).choice([-1, 1], (2, PROBE_SIZE, PROBE_SIZE))
     x, weights = 127 * signs[0].astype(np.float32), 127 * signs[1]
-    levels = (weights + (128 if level_type is np.uint8 else 0)).astype(level_type).tobytes()
-    model = _model_head(PROBE_SIZE, PROBE_SIZE, level_type) + levels
+    levels: NDArray[Any] = (weights + (128 if level_type is np.uint8 else 0)).astype(level_type)
     try:
-        product = IntegerProduct(CpuSession(model), PROBE_SIZE, np.ones(PROBE_SIZE, np.float32))
+        product = IntegerProduct(_session(levels), PROBE_SIZE, np.ones(PROBE_SIZE, np.float32))
         return all(np.array_equal(product.run(x[:n]), x[:n] @ weights) for n in PROBE_ROWS)
     except OnnxRuntimeError:
         return False
@@ -84,23 +84,27 @@ def _row_scales(matrix: Matrix, n: int, k: int) -> Rows | None:
 
 def _product(matrix: Matrix, k: int, scales: Rows, level_type: type) -> IntegerProduct:
     n = len(scales)
-    head = _model_head(n, k, level_type)
-    model = _models.take(len(head) + k * n)
-    model[: len(head)] = head
-    levels, stored = np.frombuffer(model, np.uint8, offset=len(head)), np.array(matrix, np.int64)
+    levels: NDArray[Any] = np.ndarray((k, n), level_type, _levels.take(k * n))
+    stored = np.array(matrix, np.int64)
     arguments = n, k, scales.ctypes.data, level_type is np.int8, levels.ctypes.data
     if not function("coeld_round_matrix", "i", "piipip")(stored.ctypes.data, *arguments):
         raise MemoryError("there is no memory to convert an expert in")
     bias = view(matrix[BIAS], np.float32, n).copy() if matrix[BIAS] else None
-    return IntegerProduct(CpuSession(model), k, scales, bias)
+    return IntegerProduct(_session(levels), k, scales, bias)
+
+
+def _session(levels: NDArray[Any]) -> CpuSession:
+    """ONNX Runtime copies external data twice, and data within a model four times."""
+    k, n = levels.shape
+    return CpuSession(_model(n, k, levels.dtype), external=("levels", levels))
 
 
 @cache
-def _model_head(n: int, k: int, level_type: type) -> bytes:
-    """Return the model of a product without its last bytes, which are the levels (k, n)."""
-    zeros = ["zero"] if level_type is np.int8 else ["zero", "zero"]
+def _model(n: int, k: int, dtype: np.dtype[Any]) -> bytes:
+    """Return the model of a product whose levels (k, n) are external data."""
+    zeros = ["zero"] if dtype == np.int8 else ["zero", "zero"]
     node = OnnxNode("MatMulInteger", ["x", "levels", *zeros], ["y"])
     x, y = Value("x", UINT8, ["rows", k]), Value("y", INT32, ["rows", n])
     constants = {"zero": np.array(128, np.uint8)}
     model = onnx_messages.model("product", [node], [x], [y], OPSETS, constants)
-    return b"".join(append_weights(model, {"levels": np.empty((k, n), level_type)}).pieces[:-1])
+    return model + onnx_messages.external_initializer("levels", dtype, (k, n))

@@ -222,11 +222,13 @@ int64_t coeld_round_matrix(const Matrix *matrix, int64_t n, int64_t k, const flo
         return 0;
     for (int64_t first = 0; first < n; first += LANES) {
         const uint8_t *restrict stored = matrix->w + first * k;
-        for (int64_t b = 0; b < LANES * blocks; b++) {
-            const float scale = scales[first + b / blocks];
-            const float ratio = scale > 0 ? matrix->scale[first * blocks + b] / scale : 0;
-            for (int64_t i = b * block; i < (b + 1) * block; i++)
-                some[i] = level_of((float)(stored[i] - ZERO_LEVEL) * ratio) ^ flip;
+        for (int64_t row = 0; row < LANES; row++) {
+            const float scale = scales[first + row];
+            for (int64_t b = row * blocks; b < (row + 1) * blocks; b++) {
+                const float ratio = scale > 0 ? matrix->scale[first * blocks + b] / scale : 0;
+                for (int64_t i = b * block; i < (b + 1) * block; i++)
+                    some[i] = level_of((float)(stored[i] - ZERO_LEVEL) * ratio) ^ flip;
+            }
         }
         transpose(some, k, levels + first, n);
     }

@@ -1,6 +1,6 @@
 /* Calls ONNX Runtime's C API. Its wheels have the library but not the header, so the functions are declared here.
  *
- * All are in version 1 of `OrtApi` (onnxruntime_c_api.h), a table to which later versions only append. */
+ * All are in version 12 of `OrtApi` (onnxruntime_c_api.h), a table to which later versions only append. */
 #include "onnxruntime.h"
 
 #include <stddef.h>
@@ -17,7 +17,9 @@ typedef struct {
     OrtStatus *(*Run)(void *session, void *options, const char *const *input_names, void *const *inputs, size_t input_count,
                       const char *const *output_names, size_t output_count, void **outputs);
     OrtStatus *(*CreateSessionOptions)(void **options);
-    void *unused_11[6];
+    void *unused_11;
+    OrtStatus *(*CloneSessionOptions)(const void *options, void **copy);
+    void *unused_13[4];
     OrtStatus *(*DisableMemPattern)(void *options);
     void *unused_18;
     OrtStatus *(*DisableCpuMemArena)(void *options);
@@ -34,6 +36,10 @@ typedef struct {
     void *unused_94;
     void (*ReleaseSession)(void *session);
     void (*ReleaseValue)(void *value);
+    void *unused_97[3];
+    void (*ReleaseSessionOptions)(void *options);
+    void *unused_101[109];
+    OrtStatus *(*AddExternalInitializers)(void *options, const char *const *names, void *const *values, size_t count);
 } OrtApi;
 
 typedef struct {
@@ -41,11 +47,12 @@ typedef struct {
 } OrtApiBase;
 
 enum {
-    ORT_API_VERSION = 1,
+    ORT_API_VERSION = 12,
     ORT_LOGGING_LEVEL_ERROR = 3,
     ORT_DISABLE_ALL = 0,
     ONNX_TENSOR_ELEMENT_DATA_TYPE_FLOAT = 1,
     ONNX_TENSOR_ELEMENT_DATA_TYPE_UINT8 = 2,
+    ONNX_TENSOR_ELEMENT_DATA_TYPE_INT8 = 3,
     ONNX_TENSOR_ELEMENT_DATA_TYPE_INT32 = 6,
     OrtDeviceAllocator = 0,
     OrtMemTypeDefault = 0
@@ -78,17 +85,11 @@ int64_t coeld_sessions_start(const OrtApiBase *base)
            ok(api->SetSessionGraphOptimizationLevel(options, ORT_DISABLE_ALL));
 }
 
-int64_t coeld_session_open(Session *session, const void *model, int64_t bytes)
-{
-    return ok(api->CreateSessionFromArray(env, model, (size_t)bytes, options, &session->handle));
-}
-
-void coeld_session_close(void *handle) { api->ReleaseSession(handle); }
-
 static int wrap_as(int type, const void *data, int64_t rows, int64_t columns, void **value)
 {
     const int64_t shape[] = {rows, columns};
-    const size_t bytes = (size_t)(rows * columns) * (type == ONNX_TENSOR_ELEMENT_DATA_TYPE_UINT8 ? 1 : 4);
+    const int is_byte = type == ONNX_TENSOR_ELEMENT_DATA_TYPE_UINT8 || type == ONNX_TENSOR_ELEMENT_DATA_TYPE_INT8;
+    const size_t bytes = (size_t)(rows * columns) * (is_byte ? 1 : 4);
     return ok(api->CreateTensorWithDataAsOrtValue(memory_info, data, bytes, shape, 2, type, value));
 }
 
@@ -96,6 +97,29 @@ static int wrap(const float *data, int64_t rows, int64_t columns, void **value)
 {
     return wrap_as(ONNX_TENSOR_ELEMENT_DATA_TYPE_FLOAT, data, rows, columns, value);
 }
+
+/* coeld/engine/model/native/sessions.py has the same struct. */
+typedef struct {
+    const char *name;
+    const void *data;
+    int64_t type, rows, columns;
+} Initializer;
+
+/* If the model has an initializer with external data, `external` gives that data, which is copied. Otherwise it is NULL. */
+int64_t coeld_session_open(Session *session, const void *model, int64_t bytes, const Initializer *external)
+{
+    void *own = NULL, *value = NULL;
+    int done = ok(api->CloneSessionOptions(options, &own));
+    if (done && external != NULL)
+        done = wrap_as((int)external->type, external->data, external->rows, external->columns, &value) &&
+               ok(api->AddExternalInitializers(own, &external->name, &value, 1));
+    done = done && ok(api->CreateSessionFromArray(env, model, (size_t)bytes, own, &session->handle));
+    api->ReleaseSessionOptions(own);
+    api->ReleaseValue(value);
+    return done;
+}
+
+void coeld_session_close(void *handle) { api->ReleaseSession(handle); }
 
 int coeld_session_multiply(const Session *session, const uint8_t *x, int64_t rows, int64_t k, int32_t *y, int64_t n)
 {
