@@ -13,7 +13,6 @@ from coeld.swarm.events import (
     Admit,
     Drained,
     Effect,
-    EndRequests,
     EngineStarted,
     EngineStopped,
     OpenVersion,
@@ -155,8 +154,6 @@ class World(PlainWorld):
             case Admit(refusal):
                 device.refusal = refusal
                 self._report_drained(device)
-            case EndRequests():
-                self._end_all(device)
             case OpenVersion(_, model):
                 assert not device.loading, f"{device.id} lets go of what is on the way"
                 device.chosen = device.found[model].demand

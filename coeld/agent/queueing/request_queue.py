@@ -61,7 +61,7 @@ STALL_S: Final = DISK_STALL_S
 OPENING_S: Final = 600.0
 """This applies while another device fetches what it needs to open the model."""
 DRAIN_S: Final = 60.0
-"""This applies to a version switch, which waits for running answers, however long they take."""
+"""This applies while a version switch waits for running answers. Only the new request fails."""
 
 CHANGING_SWARM: Final = "no model can answer yet: this device is changing its swarm"
 STOPPING: Final = "this device is stopping, and its log says why. Ask another one."
