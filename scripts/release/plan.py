@@ -84,7 +84,8 @@ TESTS = suite(
 )
 GOLDEN = suite("golden", f"{workers(sized(0, 2))} tests/golden", 90, prefix=YIELDING)
 API = suite("api", "tests/api tests/broker tests/promises tests/fuzz tests/clients", 60)
-SWARMS = suite("swarms", f"{workers(2)} tests/faults", 120)
+SWARMS = suite("swarms", f"{workers(2)} tests/faults", 120, marks="not timing and not model")
+TRAINED = suite("trained", f"{workers(2)} tests/faults", 60, marks="not timing and model")
 NETLAB = suite("netlab", "tests/netlab", 90)
 MACHINES = "systemd-container pipx"
 DEPLOY = suite("deploy", " ".join(DEPLOY_TESTS), 120, "package", packages=MACHINES)
@@ -132,7 +133,7 @@ PHASES = [
     [[INSTALL], [IMAGE]],
     [[IDLE, REHEARSAL]],
     [[PACKAGE, OFFLINE, ONNXRUNTIME, ARM_BOARD, HOMES], [API, GOLDEN], [TESTS]],
-    [[TIMING, FAULT_TABLE], [COMPUTE, PARITY, WEEK]],
+    [[TIMING, FAULT_TABLE, TRAINED], [COMPUTE, PARITY, WEEK]],
     [[SOAK, SERVICE], [NETLAB, ROLLING], [DEPLOY], [SWARMS], [INSTALLED]],
 ]
 """Phases follow each other. The lanes of a phase run side by side, each one step at a time.
@@ -142,5 +143,6 @@ beside those that measure silence, and none beside the rehearsal, whose daemons 
 load. The virtual Pi needs a core: its clock runs on while it waits for one, and systemd's watchdog
 then kills the daemon. API runs before the last phase, because one test needs 12 GB of free memory.
 The labs of SOAK and NETLAB have priority and take one core. The other steps of that phase share
-the rest. COMPUTE, PARITY and WEEK have no deadline, and run on the time that TIMING leaves.
+the rest, which is too little for a trained model to answer before its client's timeout, so TRAINED
+runs earlier. COMPUTE, PARITY and WEEK have no deadline, and run on the time that its lane leaves.
 """
