@@ -143,6 +143,7 @@ beside those that measure silence, and none beside the rehearsal, whose daemons 
 load. The virtual Pi needs a core: its clock runs on while it waits for one, and systemd's watchdog
 then kills the daemon. API runs before the last phase, because one test needs 12 GB of free memory.
 The labs of SOAK and NETLAB have priority and take one core. The other steps of that phase share
-the rest, which is too little for a trained model to answer before its client's timeout, so TRAINED
-runs earlier. COMPUTE, PARITY and WEEK have no deadline, and run on the time that its lane leaves.
+the rest. That is too little for a trained model to answer before its client's timeout, so TRAINED
+runs earlier. COMPUTE, PARITY and WEEK have no deadline, and run on the time that TIMING,
+FAULT_TABLE and TRAINED leave.
 """
