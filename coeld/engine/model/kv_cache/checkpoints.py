@@ -15,7 +15,9 @@ a checkpoint is followed by saved inputs without a gap. Checkpoints are taken
 Those that no sequence needs are evicted like pages, least recently used first. In a swarm a few
 replaced checkpoints stay for a while: after a loss, all devices go back to the last one whose copy
 had arrived. Where copies can spill to disk, one of them stays even beyond the limit, so that a
-conversation that fills all memory is still protected.
+conversation that fills all memory is still protected. A checkpoint at the end of a running prompt
+then moves to the disk instead of being evicted. Otherwise the next turn would depend on the one
+device that has its copy.
 
 The state of a sliding-window layer is the keys and values in its window, so a checkpoint spans
 several pages. What lies behind the window and in no checkpoint is evicted before any page.
@@ -38,7 +40,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coeld.engine.model.batch import PRIVATE
-from coeld.engine.model.kv_cache.copies import state_pages
+from coeld.engine.model.kv_cache.copies import PIECE_BYTES, state_pages
 from coeld.engine.model.kv_cache.kv_cache import PAGE_TOKENS, KVCache
 from coeld.engine.model.kv_cache.page import BlockTable, Copy, Page, Prefix
 from coeld.engine.model.kv_cache.page_format import OS_PAGE, ShardSet, Share
@@ -341,8 +343,27 @@ class CheckpointCache(KVCache):
         if page is None or self._idle[page] > super()._oldest_s():
             return super()._evict_own()
         del self._idle[page]
+        copies = self._pack_for_disk(page)
         self._discard(page, KEEP_STATE | KEEP_INPUTS)
+        for prefix, copy in copies:
+            self.copies.add(prefix, copy)
         return True
+
+    def _pack_for_disk(self, page: Page) -> list[tuple[Prefix, Copy]]:
+        """Start to spill, and return the page's checkpoint, if it ends a running prompt. It
+        displaces no other copy, so it must fit into the overdraft."""
+        prefix, spill, fmt = page.prefix, self.copies.spill, page.format
+        if prefix is None or prefix.private or not (spill and self.is_copied):
+            return []
+        shards = page.sealed & fmt.state_shards & ~prefix.spilled
+        users = (table for table in self._sequences if table.number in page.users)
+        if not (shards and any(prefix.index in prompt_end(table) for table in users)):
+            return []
+        spill.start()
+        if self.copies.bytes + fmt.packed_bytes(shards) > self._overdraft_bytes():
+            return []
+        pieces = (self.copies.read(prefix, some) for some in fmt.split(shards, PIECE_BYTES))
+        return [(prefix, copy) for copy in pieces if copy]
 
     def _remove(self, page: Page) -> None:
         self._idle.pop(page, None)

@@ -224,6 +224,9 @@ class Copier:
         nodes = [node for node, shards in wanted.items() if shards & offered]
         remotes = self._list(nodes, path, max(0.0, self._clock() - backlog.last.used_s))
         receivers = [each for each in remotes if self._drop_obsolete(each, path, backlog)]
+        for prefix in path:
+            if replaced := prefix.spilled & self._replaced(prefix, backlog):
+                self._kv.copies.drop_spilled(prefix, replaced)
         until_s = self._clock() + TURN_S
         for index, prefix in enumerate(path):
             if backlog.ended and prefix.private:  # another stage here may still pin its page
@@ -242,13 +245,17 @@ class Copier:
             self._closed.wait(SPILL_WAIT_S)
         return not must_wait
 
+    def _replaced(self, prefix: Prefix, backlog: Backlog) -> ShardSet:
+        """Return the shards of a page's checkpoint that no device needs to keep any more."""
+        states = backlog.computed & self._assigned & prefix.format.state_shards
+        return 0 if prefix.index in backlog.prompt_end else states & ~prefix.held
+
     def _drop_obsolete(self, remote: RemoteCopies, path: list[Prefix], backlog: Backlog) -> bool:
         """Drop the copies of replaced checkpoints, and of private pages whose sequence has ended.
         Return False if the peer has failed."""
-        states = backlog.computed & self._assigned & backlog.last.format.state_shards
         obsolete = {}
         for prefix, held in zip(path, remote.held, strict=True):
-            replaced = 0 if prefix.index in backlog.prompt_end else states & ~prefix.held
+            replaced = self._replaced(prefix, backlog)
             if shards := held if backlog.ended and prefix.private else held & replaced:
                 obsolete[prefix.index] = shards
         try:

@@ -123,6 +123,39 @@ def test_a_prompts_checkpoint_stays_on_the_standby_when_its_owner_evicts_it(pair
     assert exact(again)
 
 
+def answer_until_the_prompts_checkpoint_is_evicted(devices):
+    """From then on, the caches have room."""
+    request = begin(devices[0], PROMPT, 180)
+    for tokens in 3, 40, 104, 170:
+        devices[0].until(request, tokens)
+        drain(*devices)
+    for each in devices:
+        each.model.kv.trim()
+        each.model.kv.cached_bytes_max = 1 << 62
+    drain(*devices)
+    return request
+
+
+def test_a_prompts_checkpoint_outlasts_the_device_that_has_its_copy(spilling, exact) -> None:
+    three = spilling((A, B, C), GROUP)
+    request = answer_until_the_prompts_checkpoint_is_evicted(three)
+    assert resumes_at(three[0], request, three[1]) > FULL
+    again = turn(three[0], PROMPT)
+    assert again.stats.reused >= FULL
+    assert exact(again)
+
+
+@pytest.mark.parametrize("tiny_store", ["qwen3_5_moe"], indirect=True)
+def test_a_later_turn_frees_the_checkpoint_on_its_owners_disk(pair) -> None:
+    asked, owner = pair
+    request = answer_until_the_prompts_checkpoint_is_evicted(pair)
+    asked.finish()
+    assert any(spilled_pages(owner))
+    turn(asked, request.tokens + OTHER)
+    drain(owner, asked)
+    assert not any(spilled_pages(owner))
+
+
 @pytest.mark.parametrize("ends_first", [False, True])
 @first_family
 def test_a_fetch_that_finds_no_memory_beside_another_answer_is_repeated(pair, exact, ends_first):
