@@ -196,9 +196,9 @@ class Engine:
             self._maintain()
 
     def _maintain(self) -> None:
-        pinned_bytes = sum(model.kv.pinned_bytes() for model in self._models())
+        caches = [model.kv for model in self._models()]
         for slot in self._slots:
-            slot.maintain(pinned_bytes)
+            slot.maintain(caches)
         if (
             lacks_kv_memory := any(model.lacks_kv_memory for model in self._models())
         ) != self._lacks_kv_memory:

@@ -32,7 +32,7 @@ def resumes_at(asked, request: Request, lost) -> int:
 
 
 def coverage(asked):
-    asked.model.maintain(0)
+    asked.model.maintain([])
     drain(asked)
     return asked.model.copier.coverage
 

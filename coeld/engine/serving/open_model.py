@@ -17,6 +17,7 @@ from coeld.engine.model.draft_head import DraftHeadShare
 from coeld.engine.model.experts import ExpertSet
 from coeld.engine.model.kv_cache import disk_cache
 from coeld.engine.model.kv_cache.checkpoints import cache_for
+from coeld.engine.model.kv_cache.kv_cache import KVCache
 from coeld.engine.model.kv_cache.spill import Spiller
 from coeld.engine.model.limits import Clock, EngineLimits
 from coeld.engine.model.ngram_rows import check_type
@@ -163,17 +164,18 @@ class OpenModel:
         if self.kv.disk:
             self.kv.disk.close(SAVE_S)
 
-    def maintain(self, pinned_kv_bytes: int) -> None:
-        """Free what has expired. `pinned_kv_bytes` is what the requests of all models use: an
-        idle model's prefix cache leaves room for that to double."""
+    def maintain(self, caches: Collection[KVCache]) -> None:
+        """Free what has expired. `caches` are those of all models: an idle model's prefix cache
+        leaves room for the others' requests to double."""
         self.kv.expire()
         self.peers.expire()
         keys, cached = self.scheduler.latest
         self.copier.maintain(keys[:cached], self.scheduler.kv_bits)
         self.text.images.encoder.close_if_idle()
         self.measure_memory()
-        if pinned_kv_bytes and not self.kv.pinned_bytes():
-            self.kv.trim(pinned_kv_bytes)
+        others_bytes = sum(kv.pinned_bytes() for kv in caches if kv is not self.kv)
+        if others_bytes and not self.kv.pinned_bytes():
+            self.kv.trim(others_bytes)
 
     @property
     def protection(self) -> Protection | None:

@@ -9,7 +9,7 @@ import gc
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
@@ -18,6 +18,7 @@ from typing import Final, assert_never
 
 from coeld.engine.model.activity import Activity
 from coeld.engine.model.experts import ExpertSet
+from coeld.engine.model.kv_cache.kv_cache import KVCache
 from coeld.engine.model.progress import PROGRESS, pausing
 from coeld.engine.parallel.transport.client import PING_IDLE_S, Peers
 from coeld.engine.parallel.transport.connection import Introduction
@@ -363,7 +364,7 @@ class EngineSlot:
         self.loading = loading
         self._services.activity.mark(self._loader, loading)  # a request may be waiting for it
 
-    def maintain(self, pinned_kv_bytes: int) -> None:
+    def maintain(self, caches: Collection[KVCache]) -> None:
         """Report what has changed and free what has expired, every few seconds."""
         self._report_counts()
         self._report_protection()
@@ -375,7 +376,7 @@ class EngineSlot:
             elif is_due:
                 self._calls.put(self._share_recall)
         if (model := self.model) is not None:
-            model.maintain(pinned_kv_bytes)
+            model.maintain(caches)
             if self._wants_text or model.scheduler.pipeline:
                 self._calls.put(self._tend)
             self._report_backend(model)

@@ -117,3 +117,23 @@ def test_dropped_experts_are_gone_and_kept_ones_still_run(tiny, tiny_store) -> N
     assert experts.lots == {Lot(0, 1)}
     assert np.array_equal(summed(experts, 0, [1], x), kept)
     assert experts.held.bits == 0b10
+
+
+def test_a_prefix_cache_gives_way_only_to_requests_of_other_models(
+    whole, tiny, tiny_store, monkeypatch
+) -> None:
+    def begin(model: OpenModel) -> Rank:
+        rank = Rank(model.local, range(3), None, False)
+        rank.open(Opening([(1, [])], model.scheduler.kv_bits))
+        rank.forward(Batch([Segment(1, 0, TOKENS, 1)]), None, Usage())
+        return rank
+
+    (other := OpenModel(tiny, tiny_store)).hold_everything()
+    caches, own = [whole.kv, other.kv], begin(whole)
+    whole.kv.limit_bytes = cached_bytes = whole.kv.bytes
+    monkeypatch.setattr(whole, "measure_memory", own.close)  # its request ends just then
+    whole.maintain(caches)
+    assert (whole.kv.pinned_bytes(), whole.kv.bytes) == (0, cached_bytes)
+    begin(other)
+    whole.maintain(caches)
+    assert whole.kv.bytes == 0
