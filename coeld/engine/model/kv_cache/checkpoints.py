@@ -16,8 +16,8 @@ Those that no sequence needs are evicted like pages, least recently used first. 
 replaced checkpoints stay for a while: after a loss, all devices go back to the last one whose copy
 had arrived. Where copies can spill to disk, one of them stays even beyond the limit, so that a
 conversation that fills all memory is still protected. A checkpoint at the end of a running prompt
-then moves to the disk instead of being evicted. Otherwise the next turn would depend on the one
-device that has its copy.
+moves to the disk when it is evicted, if the spiller has room for it. Otherwise the next turn
+depends on the one device that has its copy.
 
 The state of a sliding-window layer is the keys and values in its window, so a checkpoint spans
 several pages. What lies behind the window and in no checkpoint is evicted before any page.
@@ -350,8 +350,8 @@ class CheckpointCache(KVCache):
         return True
 
     def _pack_for_disk(self, page: Page) -> list[tuple[Prefix, Copy]]:
-        """Start to spill, and return the page's checkpoint, if it ends a running prompt. It
-        displaces no other copy, so it must fit into the overdraft."""
+        """Return the page's checkpoint as copies, if it ends a running prompt and fits into the
+        overdraft. The spiller is started first, because only then is there an overdraft."""
         prefix, spill, fmt = page.prefix, self.copies.spill, page.format
         if prefix is None or prefix.private or not (spill and self.is_copied):
             return []

@@ -3,6 +3,8 @@
 Nothing is written until a copy of a conversation in use would be evicted or refused. The KV cache
 then keeps some copies beyond its limit, while a thread moves all that this device has of those
 conversations for others: the copies, and the shards that their pages still have of earlier routes.
+An evicted checkpoint of this device can become such a copy too
+(coeld.engine.model.kv_cache.checkpoints).
 
 The thread begins at a conversation's first page, and eviction at its last. So a disk that is slow,
 full or failing shortens what is protected, but leaves no gap. No pass waits for it.
