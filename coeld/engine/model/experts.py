@@ -83,7 +83,8 @@ class Held:
         """The tables have the shape (layers, count, PART_FIELDS); rows of what is not here are of
         no use. A lot has a row for each of its stripes. The slices of a shared expert follow the
         other experts."""
-        self.bits, self.on_disk = lot_set(weights, lots), lot_set((*offloaded, *cold), lots)
+        self.bits, self.cold_bits = lot_set(weights, lots), lot_set(cold, lots)
+        self.on_disk = lot_set(offloaded, lots) | self.cold_bits
         counts = Counter(lot.layer for lot in weights)
         self.whole = frozenset(layer for layer in counts if counts[layer] == lots)
         """All lots of these layers are here."""

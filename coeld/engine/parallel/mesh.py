@@ -70,6 +70,8 @@ class Mesh:
         self.held = [*map(or_, owned, resident)]
         """Lists the lots that each rank may be given: its blocks, and replicas of other ranks'
         lots."""
+        self.replicas = resident[plan.rank] & ~owned[plan.rank]
+        """This rank is given these lots only because it has them in memory."""
         only_on_disk = ~reduce(or_, resident)
         dealt = [own & only_on_disk | lots for own, lots in zip(owned, resident, strict=True)]
         self._holders = self._tables = _holders(owned, dealt, runner.manifest)

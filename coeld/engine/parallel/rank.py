@@ -276,6 +276,8 @@ class Rank:
         runner, segments = self._local.runner, batch.segments
         if self._lots & (~held.bits | held.requantized ^ self._requantized):
             raise PeerRefused("experts of these layers have been dropped or requantized")
+        if self._mesh and self._mesh.replicas & held.cold_bits:  # a new group does without them
+            raise PeerRefused("its replicas of other ranks' experts have left the memory")
         self._gpu_calls = runner.gpu.calls
         self._reuses = any(each.position and each.sequence in self._fresh for each in segments)
         self._fresh.difference_update(each.sequence for each in segments)

@@ -21,9 +21,10 @@ from coeld.engine.parallel.transport.frames import GroupPlan, RankInfo
 from coeld.engine.serving.bench.measure import logits_of
 from coeld.errors import FrameError, Interrupted, Overflowed, PeerRefused, PeerSlow
 from coeld.ids import NodeId
+from coeld.sizing.lot_sets import LotForm
 from coeld.store.store import Store
 from coeld.wire.layout import Block
-from lab.engines.layouts import Span
+from lab.engines.layouts import Span, lots_of
 from lab.engines.span_devices import (
     DEADLINE_S,
     EXPERTS,
@@ -185,6 +186,19 @@ def test_a_group_goes_on_without_a_replica_that_is_dropped_in_mid_answer(device,
     asked.finish()
     assert (request.listener.tokens, asked.failed) == (expected, [])
     assert request.stats.computed_tokens == len(request.tokens) - 1
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_replica_that_becomes_cold_in_mid_answer_is_not_read(device, expected, rank) -> None:
+    """A rank makes room in that way when it takes over a block."""
+    devices = gathered([device(A), device(B)])
+    asked, cooling = devices[0], devices[rank].model
+    request = half_way(asked)
+    cooling.load(lots_of(cooling.board.table.layout.primary[1 - rank], EXPERTS), LotForm.COLD)
+    asked.finish()
+    assert (request.listener.tokens, asked.failed) == (expected, [])
+    assert request.stats.computed_tokens == len(request.tokens) - 1
+    assert not cooling.offloader.meter.total.misses
 
 
 def test_all_ranks_divide_their_work_anew_in_mid_answer(device, expected, monkeypatch) -> None:
