@@ -28,10 +28,7 @@ def with_context(fleet: Fleet, layout: Layout, present: Layout | None = None) ->
     if not all(fleet.devices[node].cache_bytes for node in owned):
         return layout
     caches = {node: cache_share(demand, lots) for node, lots in owned.items()}
-    rooms = {
-        node: min(_room_bytes(fleet, layout, node, lots), fleet.devices[node].cache_bytes)
-        for node, lots in owned.items()
-    }
+    rooms = {n: _room_bytes(fleet, n, lots, layout.requantized_lots) for n, lots in owned.items()}
 
     def longest_request(rooms: Mapping[NodeId, int], kv_bits: int) -> int:
         fitting = min(caches[node]._replace(kv_bits=kv_bits).tokens(rooms[node]) for node in owned)
@@ -61,11 +58,20 @@ def survivor_room_bytes(fleet: Fleet, layout: Layout, node: NodeId, lots: LotSet
     away."""
     demand, device = fleet.demand, fleet.devices[node]
     if not device.disk_bytes:
-        return min(_room_bytes(fleet, layout, node, lots), device.cache_bytes)
+        return _room_bytes(fleet, node, lots, layout.requantized_lots)
     requantized = lots & layout.requantized_lots  # these stay in memory
     fixed = demand.bytes_of(requantized, requantized)
     fixed += (lots & ~requantized | layout.standby_lots(node)).bit_count() * demand.carried_bytes
     return int(SURVIVOR_SHARE * (device.memory_bytes + _beside_budget(fleet, node) - fixed))
+
+
+def standby_room_bytes(fleet: Fleet, node: NodeId, lots: LotSet, requantized: LotSet) -> int:
+    """Return the memory for resident standby lots on a device that owns these lots, at any context
+    length."""
+    demand = fleet.demand
+    reserved = max(0, _room_bytes(fleet, node, lots, requantized) - _beside_budget(fleet, node))
+    taken = demand.bytes_of(lots, requantized) + demand.draft_share_bytes(lots) + reserved
+    return fleet.devices[node].memory_bytes - taken
 
 
 def _away(fleet: Fleet, present: Layout) -> tuple[NodeId, ...]:
@@ -89,15 +95,16 @@ def _beside_budget(fleet: Fleet, node: NodeId) -> int:
     return device.spare_bytes - demand.overhead_bytes(device.asks) - buffer_bytes(demand)
 
 
-def _room_bytes(fleet: Fleet, layout: Layout, node: NodeId, lots: LotSet) -> int:
+def _room_bytes(fleet: Fleet, node: NodeId, lots: LotSet, requantized: LotSet) -> int:
     """Return the memory for the KV cache on a device that owns these lots."""
-    demand, budget = fleet.demand, fleet.devices[node].memory_bytes
+    demand, device = fleet.demand, fleet.devices[node]
     beside = _beside_budget(fleet, node)
-    free = budget - demand.bytes_of(lots, layout.requantized_lots)
+    free = device.memory_bytes - demand.bytes_of(lots, requantized)
     if free < 0:
         # A device that offloads experts halves its memory between them and the KV cache.
-        return (budget + beside - lots.bit_count() * demand.carried_bytes) // 2
+        halved = (device.memory_bytes + beside - lots.bit_count() * demand.carried_bytes) // 2
+        return min(halved, device.cache_bytes)
     if (head_bytes := demand.draft_share_bytes(lots)) <= free:
         free -= head_bytes
     for_standby = min(free // 2, demand.bytes_of(demand.all_lots & ~lots))
-    return beside + free - for_standby
+    return min(beside + free - for_standby, device.cache_bytes)

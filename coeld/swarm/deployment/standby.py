@@ -5,6 +5,9 @@ the copies of its KV cache. The other ranks of a group come first. A device only
 the loss of one other, but its store holds all its standby. Where there is a choice, a device gets
 the part that it holds already, and above all what it has owned: it serves that until the new owner
 has loaded it.
+
+A holder with room for the whole model has every lot in memory. Beside such a device, the others get
+only what they can keep in memory too, so that no takeover waits for a disk without need.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,6 +20,7 @@ from coeld.ids import NodeId
 from coeld.sizing.facts import ModelDemand
 from coeld.sizing.lot_sets import LotSet
 from coeld.sizing.shares import GROUP_MAX, SHARDS_MAX
+from coeld.swarm.deployment.context import standby_room_bytes
 from coeld.swarm.deployment.fleet import Fleet
 from coeld.swarm.deployment.partition import apportion, cut, cut_layers, layer_offsets, lot_offsets
 from coeld.wire.layout import Block, Layout, Standing, shares
@@ -48,19 +52,31 @@ def standby_for(
         if device.disk_bytes
     }
     held = _held(fleet, present, owned) if present else {}
-    found = []
-    for block in blocks:
-        candidates = _candidates(fleet, blocks, block)
-        rooms = spare[block.device]
-        stored = [{n: min(size, stores.get(n, size)) for n, size in r.items()} for r in rooms]
+    resident = {node: device.memory_bytes for node, device in fleet.devices.items()}
+    resident |= {n: standby_room_bytes(fleet, n, lots, requantized) for n, lots in owned.items()}
+    total = demand.bytes_of(demand.all_lots)
+    complete = {n for n in owned if not requantized and used[n] + resident[n] >= total}
+    candidates = {block: _candidates(fleet, blocks, block) for block in blocks}
+    covered = {block for block in blocks if complete.intersection(candidates[block][0])}
+    found = {}
+    # Covered blocks come last, because they can do with the memory that the others leave.
+    for block in sorted(blocks, key=covered.__contains__):
+        rooms, preferred = spare[block.device], candidates[block][0]
+        stored = [_within(room, stores) for room in rooms]
         limits = [*stored, rooms[-1]]  # a standby that must be downloaded is better than none
-        tries = (_divided(fleet, block, some, room, held) for room in limits for some in candidates)
-        found.append(next(filter(None, tries), ()))
-        for node, lots in shares(found[-1], demand.experts).items():
-            for room in *rooms, stores:
+        choices = [(preferred, _within(stored[0], resident))] if block in covered else []
+        choices += [(some, room) for room in limits for some in candidates[block]]
+        tries = (_divided(fleet, block, some, room, held) for some, room in choices)
+        found[block] = next(filter(None, tries), ())
+        for node, lots in shares(found[block], demand.experts).items():
+            for room in *rooms, stores, resident:
                 if node in room:
                     room[node] -= demand.bytes_of(lots)
-    return tuple(found)
+    return tuple(found[block] for block in blocks)
+
+
+def _within(room: Mapping[NodeId, int], limits: Mapping[NodeId, int]) -> dict[NodeId, int]:
+    return {node: min(size, limits.get(node, size)) for node, size in room.items()}
 
 
 def _held(
