@@ -59,7 +59,7 @@ def standby_for(
     candidates = {block: _candidates(fleet, blocks, block) for block in blocks}
     covered = {block for block in blocks if complete.intersection(candidates[block][0])}
     found = {}
-    # Covered blocks come last, because they can do with the memory that the others leave.
+    # Blocks that a complete holder can take come last, so the others get the scarce memory first.
     for block in sorted(blocks, key=covered.__contains__):
         rooms, preferred = spare[block.device], candidates[block][0]
         stored = [_within(room, stores) for room in rooms]
