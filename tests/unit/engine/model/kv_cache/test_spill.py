@@ -42,7 +42,8 @@ def spilling(device, tmp_path):
     def make(nodes, route, cached_bytes_max: int = 0, reserve_bytes: int = 0):
         for each in (devices := [device(node, call_deadline_s=30) for node in nodes]):
             kv = each.model.kv
-            kv.copies.spill = Spiller(kv, tmp_path, reserve_bytes)
+            (folder := tmp_path / str(len(made))).mkdir()
+            kv.copies.spill = Spiller(kv, folder, reserve_bytes)
             kv.cached_bytes_max = cached_bytes_max
             made.append(kv.copies.spill)
         return routed(devices, route)
@@ -65,6 +66,11 @@ def open_files(folder: Path) -> list[Path]:
         with contextlib.suppress(FileNotFoundError):
             found += [link] * link.readlink().is_relative_to(folder)
     return found
+
+
+def folder_of(device) -> Path:
+    """Each device has its own, because an owner also writes the checkpoints that it evicts."""
+    return device.model.kv.copies.spill._folder
 
 
 def path_of(device, prompt=PROMPT) -> list[Prefix]:
@@ -157,9 +163,10 @@ def test_a_later_turn_frees_the_checkpoint_on_its_owners_disk(pair) -> None:
 
 
 @pytest.mark.parametrize("ends_first", [False, True])
-@first_family
+@pytest.mark.parametrize("tiny_store", ["qwen3_5_moe", "lfm2_moe", "qwen4_moe"], indirect=True)
 def test_a_fetch_that_finds_no_memory_beside_another_answer_is_repeated(pair, exact, ends_first):
-    """With `ends_first`, that answer ends before the coordinator learns of the full cache."""
+    """Only recurrent state must be fetched, because that answer holds the prompt's pages.
+    With `ends_first`, it ends before the coordinator learns of the full cache."""
     asked, owner = pair
     kv, running = owner.model.kv, begin(asked, PROMPT, 180)
     for tokens in 3, 40, 104, 170:
@@ -213,23 +220,23 @@ def test_nothing_is_written_until_a_conversation_in_use_lacks_memory(spilling, t
 
 
 @first_family
-def test_the_disk_reveals_nothing_and_a_flush_frees_it(pair, tmp_path) -> None:
+def test_the_disk_reveals_nothing_and_a_flush_frees_it(pair) -> None:
     asked, owner = pair
     asked.until(begin(asked, PROMPT), 2)
     drain(owner, asked)
-    (file,) = open_files(tmp_path)
-    assert (file.stat().st_nlink, [*tmp_path.iterdir()]) == (0, [])
+    (file,) = open_files(folder_of(asked))
+    assert (file.stat().st_nlink, [*folder_of(asked).iterdir()]) == (0, [])
     data, kv = file.read_bytes(), asked.model.kv
     assert len(data) >= kv.copies.spilled_bytes > 0
     for prefix in path_of(asked):
         assert kv.read(prefix, prefix.spilled).data[:64].tobytes() not in data
     kv.flush()
     assert not any(spilled_pages(asked))
-    until(lambda: not open_files(tmp_path))
+    until(lambda: not open_files(folder_of(asked)))
 
 
 @first_family
-def test_an_old_conversation_gives_its_blocks_to_one_in_use(pair, tmp_path) -> None:
+def test_an_old_conversation_gives_its_blocks_to_one_in_use(pair) -> None:
     asked, owner = pair
     for prompt in PROMPT[:100], OTHER:
         turn(asked, prompt)
@@ -239,7 +246,7 @@ def test_an_old_conversation_gives_its_blocks_to_one_in_use(pair, tmp_path) -> N
     turn(asked, PROMPT)
     drain(owner, asked)
     assert (any(spilled_pages(asked, OTHER)), all(spilled_pages(asked))) == (False, True)
-    (file,) = open_files(tmp_path)
+    (file,) = open_files(folder_of(asked))
     assert (
         file.stat().st_blocks * 512 <= file.stat().st_size - 0.9 * old_bytes < file.stat().st_size
     )
@@ -255,17 +262,20 @@ def test_a_file_system_without_holes_gets_its_space_back(tmp_path, monkeypatch) 
     assert [*map(file.read, (first, middle[0], last))] == [data.tobytes(), None, data.tobytes()]
 
 
-def test_a_damaged_page_is_computed_again(pair, exact, tmp_path) -> None:
+def test_a_damaged_page_is_computed_again(pair, exact, caplog) -> None:
     asked, owner = pair
     request = asked.until(begin(asked, PROMPT), 3)
     drain(owner, asked)
     extent = path_of(asked)[3].extents[0]
-    with open_files(tmp_path)[0].open("r+b") as file:
+    (link,) = open_files(folder_of(asked))
+    with link.open("r+b") as file:
         byte = os.pread(file.fileno(), 1, extent.offset + 99)
         os.pwrite(file.fileno(), bytes([byte[0] ^ 1]), extent.offset + 99)
     assert resumes_at(asked, request, owner) <= 3 * PAGE_TOKENS
     assert exact(request)
-    assert asked.model.spill_fault == "failing"
+    assert "a copy cannot be read back" in caplog.text
+    if not asked.model.kv.formats[16].state_shards:  # writing a checkpoint may have ended the fault
+        assert asked.model.spill_fault == "failing"
 
 
 @pytest.mark.parametrize("fault", ["full", "failing"])
@@ -284,7 +294,7 @@ def test_a_bad_disk_only_shortens_what_is_protected_until_it_is_mended(
         drain(owner, asked)
     asked.model.kv.trim()
     assert (asked.model.kv.bytes, asked.model.spill_fault) == (0, fault)
-    assert caplog.text.count("copies are not kept") == 1
+    assert caplog.text.count(f"copies are not kept in {folder_of(asked)}") == 1
     disk = asked.model.kv.copies.spill
     disk._kept_free_bytes = disk._retry_at_s = 0
     asked.until(request, 39)
