@@ -15,6 +15,8 @@ from coeld.wire.status_node import MemberStatus
 
 DAMAGED: Final = "is missing or damaged"
 """The store says this of a file that it cannot use."""
+UNFETCHED: Final = "could not be fetched"
+"""A download that has failed says this of its files."""
 READ_ONLY: Final = (
     "Linux does that to a card or disk that fails. Nothing can be saved or repaired on it: copy "
     "what you need and replace it, or mount it for writing."
@@ -66,21 +68,25 @@ def damaged_file(state: State, damage: DamageStatus) -> Verdict:
 
 def load_failure(status: DaemonStatus, state: State, error: str) -> Verdict:
     summary = "Some weights cannot be loaded on this device."
-    if DAMAGED in error:
+    if DAMAGED in error or (UNFETCHED in error and _has_only_copy(status)):
         return Verdict(state, summary, *repair_advice(status, error))
     return Verdict(state, summary, f"{as_sentence(error)} Check all files:", "coeld doctor --fix")
 
 
 def repair_advice(status: DaemonStatus, error: str) -> tuple[str, str]:
     """Return the advice and the command for damaged weights."""
-    name, me = status.model_name, status.node.me
     cause = "Some of the model's files are missing or damaged"
-    if path := re.search(r"blob (.+?[0-9a-f]{64})", error):
+    if path := re.search(r"(?:blob|such as) (.+?[0-9a-f]{64})", error):
         cause += f", such as {path[1]}"
-    if any(one.name == name and one.devices == [me] for one in status.models):
+    if _has_only_copy(status):
         advice = f"{cause}, and no running device has a copy. Repeat its installation:"
-        return advice, add_command(status, name)
+        return advice, add_command(status, status.model_name)
     return f"{cause}, and are being fetched again. If this lasts, run:", "coeld doctor --fix"
+
+
+def _has_only_copy(status: DaemonStatus) -> bool:
+    name, me = status.model_name, status.node.me
+    return any(one.name == name and one.devices == [me] for one in status.models)
 
 
 def add_command(status: DaemonStatus, name: str) -> str:

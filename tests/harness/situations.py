@@ -44,6 +44,8 @@ PAUSED_ALONE = UNCOVERED | {"node.members": [GARAGE | {"sparing": True}]}
 FULL = {"node.members": [KITCHEN, ATTIC, GARAGE | {"disk_full": True}], "storage.full": "/store"}
 READ_ONLY = {"node.members": [KITCHEN, ATTIC, GARAGE | {"read_only": True}]}
 BAD_BLOB = {"engine.load_trouble": f"blob /store/{'a' * 64} is missing or damaged"}
+BAD_FETCH = {"engine.load_trouble": f"1 of 1 blobs could not be fetched, such as /{'a' * 64}."}
+ONLY_COPY = {"models": [BIG | {"name": "tiny", "devices": [GARAGE["node"]]}]}
 
 
 def found(condition: str) -> dict[str, Any]:
@@ -343,7 +345,13 @@ SITUATIONS = {
     ),
     "weights are fetched again": (BAD_BLOB, "degraded: Some weights", "coeld doctor --fix"),
     "the only copy is damaged": (
-        BAD_BLOB | {"models": [BIG | {"name": "tiny", "devices": [GARAGE["node"]]}]},
+        BAD_BLOB | ONLY_COPY,
+        "degraded: Some weights",
+        "coeld model add SOURCE --name tiny --store '/my models'",
+    ),
+    "a fetch has failed": (BAD_FETCH, "degraded: Some weights", "coeld doctor --fix"),
+    "a fetch finds no other copy": (
+        BAD_FETCH | ONLY_COPY,
         "degraded: Some weights",
         "coeld model add SOURCE --name tiny --store '/my models'",
     ),

@@ -13,7 +13,7 @@ import coeld
 from coeld.diagnosis.absence import OWN_NETWORK
 from coeld.diagnosis.checks import checks
 from coeld.diagnosis.devices import away, present
-from coeld.diagnosis.storage import DAMAGED
+from coeld.diagnosis.storage import DAMAGED, UNFETCHED
 from coeld.diagnosis.verdict import UNLOADED
 from coeld.settings.config import Config
 from coeld.ui.render.overview import overview
@@ -95,7 +95,7 @@ def test_the_situations_cover_every_sentence_of_every_verdict() -> None:
         for text in texts_in(path)
         if len(re.findall("[a-z]{2,}(?: |[.:]$)", text)) > 1
         and text.lower() not in said
-        and text not in (DAMAGED, UNLOADED)  # these are only compared with errors
+        and text not in (DAMAGED, UNFETCHED, UNLOADED)  # these are only compared with errors
     ]
     assert not uncovered, "add a situation to tests/harness/situations.py for each of these"
 
