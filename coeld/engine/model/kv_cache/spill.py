@@ -32,6 +32,7 @@ from coeld.engine.model.kv_cache.spill_file import SpillFile
 from coeld.settings.device import RESERVE_FACTOR
 from coeld.sizing.context import SpillFault
 from coeld.store.store import free_bytes
+from coeld.wire.health import GOOD_SERVICE_S
 
 BATCH_BYTES: Final = 2 << 20
 """At least this much is written at a time, if there is as much."""
@@ -63,7 +64,7 @@ class Spiller:
         self._stalls = StallWatch(kv.clock)
         self._closed = threading.Event()
         self._is_running = self._has_work = False
-        self._retry_at_s = self._read_s = -math.inf
+        self._retry_at_s = self._read_s = self._misread_s = -math.inf
         self._fault: SpillFault = ""
         self._copies.on_released = self._wake
 
@@ -77,8 +78,12 @@ class Spiller:
 
     @property
     def fault(self) -> SpillFault:
-        """Return why copies have been lost since the disk last took all."""
-        return "slow" if self.is_stalled else self._fault
+        """Return why copies have been lost since the disk last took all. A write does not show
+        that it can be read, so a failed read counts for GOOD_SERVICE_S."""
+        if self.is_stalled:
+            return "slow"
+        has_misread = self._kv.clock() < self._misread_s + GOOD_SERVICE_S
+        return self._fault or ("failing" if has_misread else "")
 
     def start(self) -> bool:
         """Return False if it is at work already, or cannot work now."""
@@ -116,6 +121,7 @@ class Spiller:
                 found.append(Copy(extent.shards, np.frombuffer(data, np.uint8), extent.gpu))
             elif extent in prefix.extents:  # else it has been freed meanwhile
                 self._copies.drop_spilled(prefix, extent.shards)
+                self._misread_s = self._read_s
                 self._report("failing", "a copy cannot be read back")
         return found
 

@@ -18,7 +18,7 @@ from coeld.engine.model.kv_cache.page import Copy, Prefix
 from coeld.engine.model.kv_cache.spill import Spiller
 from coeld.engine.model.kv_cache.spill_file import SpillFile
 from coeld.store.store import free_bytes
-from coeld.wire.health import DISK_STALL_S
+from coeld.wire.health import DISK_STALL_S, GOOD_SERVICE_S
 from lab.engines.layouts import Span
 from lab.engines.span_devices import GROUP, LAYERS, A, B, C, drain, random_tokens, routed
 from lab.sizes import sized
@@ -262,7 +262,7 @@ def test_a_file_system_without_holes_gets_its_space_back(tmp_path, monkeypatch) 
     assert [*map(file.read, (first, middle[0], last))] == [data.tobytes(), None, data.tobytes()]
 
 
-def test_a_damaged_page_is_computed_again(pair, exact, caplog) -> None:
+def test_a_damaged_page_is_computed_again(pair, exact, cache_clock) -> None:
     asked, owner = pair
     request = asked.until(begin(asked, PROMPT), 3)
     drain(owner, asked)
@@ -273,9 +273,12 @@ def test_a_damaged_page_is_computed_again(pair, exact, caplog) -> None:
         os.pwrite(file.fileno(), bytes([byte[0] ^ 1]), extent.offset + 99)
     assert resumes_at(asked, request, owner) <= 3 * PAGE_TOKENS
     assert exact(request)
-    assert "a copy cannot be read back" in caplog.text
-    if not asked.model.kv.formats[16].state_shards:  # writing a checkpoint may have ended the fault
-        assert asked.model.spill_fault == "failing"
+    disk = asked.model.kv.copies.spill
+    disk.start()
+    until(lambda: not disk.is_active)
+    assert asked.model.spill_fault == "failing", "writes that succeed do not end it"
+    cache_clock.advance(GOOD_SERVICE_S)
+    assert asked.model.spill_fault == ""
 
 
 @pytest.mark.parametrize("fault", ["full", "failing"])
