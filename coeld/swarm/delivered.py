@@ -10,7 +10,8 @@ For each model, and for decode and prefill apart, a device offers:
 
 So a device does not look better because it is idle. But one that the swarm passes over would never
 be measured again, so it goes on trial at growing intervals, which only count while others work. A
-trial ends as soon as the device has been measured.
+trial ends as soon as the device measures no faster than before, or as fast as it offers. A speed in
+between may be that of a recovered device in a brief disturbance, so it takes SAMPLES_MAX samples.
 
 The `Pace` multiplies these speeds. Samples are ignored while it is reduced, so no slowdown counts
 twice.
@@ -56,6 +57,8 @@ class PhaseSpeed:
         self.learned = learned
         self.is_on_trial = False
         self._samples = deque[int](maxlen=SAMPLES_MAX)
+        self._undecided = range(0)
+        """A trial goes on while the median is one of these speeds."""
 
     def add(self, mb_per_s: int) -> bool:
         """Return whether this sample has changed the offer."""
@@ -63,9 +66,12 @@ class PhaseSpeed:
         if len(self._samples) < SAMPLES_MIN:
             return False
         usual = median_low(self._samples)
-        if not (self.is_on_trial or moved(self.learned.usual, usual, *BAND)):
+        is_decided = usual not in self._undecided or len(self._samples) == SAMPLES_MAX
+        if self.is_on_trial and is_decided:
+            self.is_on_trial = False
+        elif not moved(self.learned.usual, usual, *BAND):
             return False
-        self.learned, self.is_on_trial = LearnedSpeed(usual, max(usual, self.learned.best)), False
+        self.learned = LearnedSpeed(usual, max(usual, self.learned.best))
         return True
 
     def offer(self, calibrated: int, others_percent: Sequence[int]) -> int:
@@ -78,9 +84,11 @@ class PhaseSpeed:
     def begin_trial(self, calibrated: int, others_percent: Sequence[int]) -> None:
         """No trial begins if it would offer nothing better."""
         before, self.is_on_trial = self.offer(calibrated, others_percent), True
-        self.is_on_trial = moved(before, self.offer(calibrated, others_percent), *BAND)
+        offered = self.offer(calibrated, others_percent)
+        self.is_on_trial = moved(before, offered, *BAND)
         if self.is_on_trial:
             self._samples.clear()
+            self._undecided = range(round(before * BAND[1]), round(offered * BAND[0]))
 
     def percent(self, calibrated: int) -> int:
         usual = self.learned.usual

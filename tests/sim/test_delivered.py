@@ -100,6 +100,21 @@ def test_requests_leave_a_slow_replica_and_return_when_it_has_recovered():
     assert offer(slow) == (DECODE, PREFILL)
 
 
+@pytest.mark.parametrize(("speed", "keeps_its_work"), [(1, True), (0.7, False)])
+def test_a_trial_tells_a_brief_disturbance_from_a_partial_recovery(speed, keeps_its_work):
+    house = Household(2, 1.3, WIFI)
+    slow = house.devices[0]
+    slow.true_speed = 0.5
+    assert any([slow] not in house.use(10) for _ in range(60))
+    house.use(30)
+    slow.true_speed = 0.7
+    assert any([slow] in house.use(10) for _ in range(60))
+    house.use(20)
+    slow.true_speed = speed
+    assert (house.use(300)[-1] == [slow]) == keeps_its_work
+    assert offer(slow) == (round(speed * DECODE), round(speed * PREFILL))
+
+
 def test_a_slow_device_is_tried_at_growing_intervals_and_soon_after_a_restart():
     house = Household(2, 1.3, WIFI)
     slow = house.devices[0]
